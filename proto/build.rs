@@ -1,4 +1,4 @@
-//! Compiles our protos in pure Rust: no `protoc` is needed.
+//! Compiles the protobuf definitions in pure Rust, so that `protoc` is not required.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
@@ -25,8 +25,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("steading.bin"), prost::Message::encode_to_vec(&descriptors))?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
-    // The services' traits get the language's own `async fn`. `async_trait` puts bounds of lifetimes on each method, under
-    // which rustc remembers no proof of `Send` (rust-lang/rust, issue 87012): a third of the coordinator's compile time.
+    // Use native `async fn` in the service traits. `async_trait` adds lifetime bounds to each
+    // method, which stop rustc from caching its `Send` proofs (rust-lang/rust issue 87012). That
+    // cost a third of the coordinator's compile time.
     let code = out.join("steading.v1.rs");
     let plain =
         std::fs::read_to_string(&code)?.replace("#[async_trait]", "#[trait_variant::make(Send)]");

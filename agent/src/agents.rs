@@ -1,4 +1,5 @@
-//! Calls to the coordinator that outlast its absence.
+//! A client for the coordinators' `Agents` gRPC service that retries calls during elections and
+//! outages.
 
 use std::future::Future;
 use std::time::Duration;
@@ -12,13 +13,15 @@ use crate::backoff::{ANSWERING, Backoff};
 use crate::cluster::Cluster;
 use crate::connect::is_transient;
 
-/// Largest message either way, bytes: an offer carries secrets and a spec.
+/// Maximum size of a request or response, in bytes. A job offer includes secrets and the job
+/// specification.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// How long a call may fail before somebody is told why: an election is over by then.
+/// How long a call may keep failing before a warning is logged. An election takes less time than
+/// this.
 const UNTOLD_MAX: Duration = Duration::from_secs(3);
 
-/// The `Agents` service of whoever leads. Cloned freely.
+/// Client for the `Agents` service of the current leader. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Agents {
     cluster: Cluster,
@@ -26,7 +29,6 @@ pub struct Agents {
 }
 
 impl Agents {
-    /// Of these coordinators.
     pub fn new(cluster: Cluster) -> Self {
         let client = AgentsClient::new(cluster.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -34,22 +36,20 @@ impl Agents {
         Self { cluster, client }
     }
 
-    /// One client, for streams.
+    /// Returns the underlying gRPC client, which does not retry. Used for streaming calls.
     pub fn client(&self) -> AgentsClient<Cluster> {
         self.client.clone()
     }
 
-    /// Who is asked.
     pub(crate) fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// Makes a call, again and again while the coordinator is away. Whoever must not
-    /// wait for ever drops the future.
+    /// Makes a call, and retries transient failures indefinitely. Drop the future to stop retrying.
     ///
     /// # Errors
     ///
-    /// What another try would not change.
+    /// Returns the first status that is not transient.
     pub async fn call<R: Clone, T, F>(
         &self,
         request: &R,
@@ -61,11 +61,12 @@ impl Agents {
         self.call_for(Duration::MAX, request, call).await
     }
 
-    /// As [`Agents::call`], but for at most `wait_max` on end.
+    /// Like [`CoordinatorClient::call`], but gives up once the call has failed continuously for
+    /// `wait_max`.
     ///
     /// # Errors
     ///
-    /// What another try would not change, or the last failure.
+    /// Returns the first status that is not transient, or the last failure before the timeout.
     pub async fn call_for<R: Clone, T, F>(
         &self,
         wait_max: Duration,
@@ -87,7 +88,8 @@ impl Agents {
     }
 }
 
-/// Of one call. Apart from it, so that this is compiled once and not for each method.
+/// Retry state of one call. This type is not generic, so the retry logic is compiled once instead
+/// of once per gRPC method.
 struct Tries<'a> {
     retry: Retry<'a>,
     wait_max: Duration,
@@ -96,7 +98,7 @@ struct Tries<'a> {
 }
 
 impl Tries<'_> {
-    /// Waits for the next try, or gives the status back.
+    /// Waits until the next attempt is due, or returns `status` if the call must not be retried.
     async fn failed(&mut self, began: Instant, status: Status) -> Result<(), Status> {
         if began.elapsed() > ANSWERING {
             self.failing_since = Instant::now();
@@ -107,7 +109,7 @@ impl Tries<'_> {
             return Err(status);
         }
         if failing > UNTOLD_MAX && !std::mem::replace(&mut self.told, true) {
-            // A status as a whole shows its causes as they are written in Rust.
+            // Log only the root cause, because `Status` displays its causes in Rust's debug format.
             let cause = causes(&status).skip(1).last().map(ToString::to_string);
             tracing::warn!(
                 why = status.message(),
@@ -121,8 +123,7 @@ impl Tries<'_> {
     }
 }
 
-/// Waits between tries, and not a moment longer than until another coordinator is worth
-/// asking.
+/// A backoff that ends early when the cluster learns of another coordinator to try.
 #[derive(Debug)]
 pub(crate) struct Retry<'a> {
     cluster: &'a Cluster,

@@ -1,5 +1,5 @@
-//! What the kernel was found to allow, remembered until the machine starts again: to try it takes a
-//! process each time.
+//! Caches a successful probe of a kernel feature until the next reboot, because each probe has to
+//! start a process.
 
 use std::fs;
 use std::path::Path;
@@ -7,17 +7,18 @@ use std::path::Path;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
-/// Lines of `/proc/self/status` that say what this process may do.
+/// Lines of `/proc/self/status` that describe this process's privileges.
 const RIGHTS: [&str; 5] = ["CapEff:", "CapBnd:", "NoNewPrivs:", "Seccomp:", "Groups:"];
 
-/// What else decides over namespaces: those that it is in, and how many the kernel gives.
+/// Kernel settings that restrict the creation of namespaces.
 const LIMITS: [&str; 3] = [
     "/proc/sys/user/max_user_namespaces",
     "/proc/sys/user/max_mnt_namespaces",
     "/proc/sys/kernel/unprivileged_userns_clone",
 ];
 
-/// What an answer depends on: the kernel's start, whom the agent runs as, and its rights.
+/// The conditions under which a probe succeeded: the boot ID, the agent's user, and a hash of its
+/// privileges.
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
 struct Memo {
     boot: String,
@@ -32,16 +33,16 @@ impl Memo {
     }
 }
 
-/// Whether `file` says that the kernel allows something, and nothing has changed since.
+/// Returns true if `file` records a successful probe under the current conditions.
 pub(crate) fn is_known(file: &Path) -> bool {
     let known = fs::read(file).ok().and_then(|bytes| serde_json::from_slice::<Memo>(&bytes).ok());
     known.is_some_and(|known| known == Memo::now())
 }
 
-/// Lets `file` say that.
+/// Records a successful probe in `file`.
 pub(crate) fn remember(file: &Path) {
     let bytes = serde_json::to_vec(&Memo::now()).expect("a struct of plain values is JSON");
-    // Only time is lost.
+    // Ignore errors: without the file, the probe merely runs again.
     let made = file.parent().map_or(Ok(()), fs::create_dir_all);
     let _ = made.and_then(|()| fs::write(file, bytes));
 }

@@ -1,4 +1,4 @@
-//! How long to wait before the next try.
+//! Exponential backoff for requests to the coordinators.
 
 use std::future::Future;
 use std::time::Duration;
@@ -6,46 +6,49 @@ use std::time::Duration;
 use steading_base::jittered;
 use tokio::time::Instant;
 
-/// First wait, milliseconds.
+/// Initial delay, in milliseconds.
 const WAIT_MS_MIN: u64 = 20;
 
-/// Longest wait at first, milliseconds: an election takes a quarter of a second to half a
-/// one, and what comes after it should not wait as long again.
+/// Maximum delay early in an outage, in milliseconds. An election takes 250 to 500 ms, and the
+/// backoff should not double that interruption.
 const WAIT_MS_MAX_AT_FIRST: u64 = 250;
 
-/// How long that is, milliseconds: longer than an election that has to be repeated.
+/// How long the lower maximum delay applies, in milliseconds. This is long enough to cover a
+/// repeated election.
 const AT_FIRST_MS: u64 = 10_000;
 
-/// Longest wait after that, milliseconds: how long a coordinator that is back goes
-/// unnoticed, and jobs stay frozen for nothing. A refused connection a second costs neither
-/// side anything.
+/// Maximum delay later in an outage, in milliseconds. It bounds how long jobs stay frozen after a
+/// coordinator returns. One refused connection per second is a negligible load.
 const WAIT_MS_MAX: u64 = 1_000;
 
-/// A call that lasted longer than this had somebody at the other end, who went away then. One for
-/// blobs may have tried to connect twice, five seconds each.
+/// A call that fails after running this long must have reached a coordinator, so the failure starts
+/// a new outage. The limit allows for a blob request that makes two connection attempts of five
+/// seconds each.
 pub(crate) const ANSWERING: Duration = Duration::from_secs(15);
 
-/// How often a failure that lasts is said.
+/// Interval between warnings about a persistent failure.
 pub(crate) const SAID_AGAIN: Duration = Duration::from_secs(60);
 
-/// For how long an agent is without a session before it warns of that: longer than an election takes.
+/// How long the agent may lack a session before it logs a warning. An election takes less time than
+/// this.
 pub(crate) const AWAY_UNTOLD: Duration = Duration::from_secs(10);
 
-/// Doubles from try to try, with jitter, so that a fleet does not come back as one.
+/// A delay that doubles after each attempt. Jitter keeps the agents of a farm from all reconnecting
+/// at the same moment.
 #[derive(Debug, Default)]
 pub(crate) struct Backoff {
     tries: u32,
-    /// When the first wait of the row began.
+    /// When the current series of retries started.
     since: Option<Instant>,
 }
 
 impl Backoff {
-    /// Waits before the next try.
+    /// Sleeps until the next attempt is due.
     pub(crate) async fn wait(&mut self) {
         tokio::time::sleep(self.next()).await;
     }
 
-    /// Waits before the next try, not longer than until `sooner`.
+    /// Sleeps until the next attempt is due or `sooner` completes.
     pub(crate) async fn wait_or(&mut self, sooner: impl Future<Output = ()>) {
         tokio::select! {
             () = sooner => (),
@@ -53,7 +56,7 @@ impl Backoff {
         }
     }
 
-    /// It worked: the next failure starts from the beginning.
+    /// Returns to the initial delay. Call this after a success.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
@@ -62,7 +65,8 @@ impl Backoff {
         let since = *self.since.get_or_insert_with(Instant::now);
         let ms = WAIT_MS_MIN << self.tries;
         let ms = if since.elapsed().as_millis() < u128::from(AT_FIRST_MS) {
-            // What is doubled here is what counts once the first time is over.
+            // Stop doubling at the early maximum, so that the delay grows gradually from there once
+            // the early period ends.
             if ms < WAIT_MS_MAX_AT_FIRST {
                 self.tries += 1;
             }
@@ -75,12 +79,12 @@ impl Backoff {
     }
 }
 
-/// Does it again and again as long as it fails only because the coordinator is away, for
-/// at most `wait_max` on end. Whoever must not wait so long drops the future.
+/// Runs `attempt` and retries transient failures, until they have lasted for `wait_max` without
+/// interruption. Drop the future to give up sooner.
 ///
 /// # Errors
 ///
-/// What another try would not change, or the last failure.
+/// Returns the first error that is not transient, or the last failure before the timeout.
 pub(crate) async fn patiently<T, E, F>(
     wait_max: Duration,
     is_transient: impl Fn(&E) -> bool,
@@ -142,7 +146,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_fails_for_a_while_is_repeated_and_not_for_ever() {
         let wait_max = Duration::from_secs(60);
-        // (answers that are failures, are they transient) -> tries
+        // Each case: number of failures, whether they are transient, expected number of attempts.
         for (failures, transient, want) in [(0, true, 1), (3, true, 4), (3, false, 1)] {
             let mut tries = 0;
             let ended = patiently(

@@ -1,4 +1,4 @@
-//! What an agent is told by whoever starts it.
+//! The agent's configuration.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,112 +14,116 @@ use crate::preemption::Preemption;
 use crate::uids;
 use crate::uses::ActionSettings;
 
-/// One agent. All required: whoever composes the process knows better defaults.
+/// Settings of one agent. There are no defaults here, because the embedding program can choose
+/// better ones.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Unique in the cluster.
+    /// The agent's name, unique within the farm.
     pub name: String,
     pub pool: String,
-    /// Its machine may be taken away.
+    /// Whether the machine can be preempted.
     pub spot: bool,
-    /// What `runs-on` may ask for, besides `self-hosted` and the host's own.
+    /// Labels that `runs-on` can select, in addition to `self-hosted` and the labels derived from
+    /// the host.
     pub labels: Vec<String>,
-    /// Whose jobs.
+    /// Which jobs this agent accepts.
     pub takes: steading_model::Takes,
-    /// Jobs that it runs at once.
+    /// Maximum number of concurrent jobs.
     pub slots: u32,
-    /// Leases that it takes besides, to have the next job at hand when a slot frees. What
-    /// it holds so, another agent cannot have: 0, unless it is its coordinator's only one.
+    /// Extra leases to accept beyond `slots`, so that the next job is ready when a slot becomes
+    /// free. Other agents cannot run those jobs, so use 0 unless this is the coordinator's only
+    /// agent.
     pub leases_ahead: u32,
     pub resources: Resources,
-    /// Everything it keeps; mode 0700. Workspaces are under `work/`.
+    /// Directory for all of the agent's data, with mode 0700. Workspaces are under `work/`.
     pub data_dir: PathBuf,
     pub blobs: BlobsSetting,
-    /// None: it has nothing to do with other agents.
+    /// Settings for blob transfers between agents. `None` disables such transfers.
     pub sharing: Option<Sharing>,
     pub user: RunAs,
-    /// The folders of failed jobs are moved to `kept/` in the data folder, not removed.
+    /// Whether the directories of failed jobs are moved to `kept/` in the data directory instead of
+    /// being deleted.
     pub keeps_failed: bool,
-    /// Zone, machine type, and what else is to be known of the machine.
+    /// Descriptive properties of the machine, such as its zone and machine type.
     pub properties: BTreeMap<String, String>,
-    /// What jobs are held to; none: nothing, as on a person's own machine.
+    /// Resource limits for jobs. `None` applies no limits, as on a developer's machine.
     pub limits: Option<limits::Setting>,
-    /// Who says that the machine is about to go.
+    /// Sources of preemption notices.
     pub preemption: Preemption,
     /// How long the machine remains after a signal or a preemption notice, in milliseconds. With
     /// `None`, the window is [`LEAVE_WINDOW_MS_DEFAULT`], and an on-demand agent that was only
     /// signalled also waits for the jobs that cannot be repeated.
     pub leave_window_ms: Option<u64>,
     pub containers: ContainersSetting,
-    /// Images that stand for labels, in lower case: the steps of a job that asks for one run there,
-    /// as on a machine of its own.
+    /// Maps lower-case runner labels to container images. A job that requests such a label runs its
+    /// steps in the image, as if on a dedicated machine.
     pub images: BTreeMap<String, String>,
-    /// Where actions come from, and what runs them.
+    /// Where actions are downloaded from, and which runtimes execute them.
     pub actions: ActionSettings,
-    /// Tells those who watch whether it takes jobs.
+    /// Reports the agent's readiness to health checks.
     pub health: Health,
-    /// How this program is started again for its hidden sub-commands: the path of the
-    /// current executable, and arguments before the sub-command if it wants any.
+    /// The command that re-executes this binary for hidden subcommands: the path of the executable,
+    /// followed by any arguments that precede the subcommand.
     pub program: Vec<String>,
 }
 
 impl Config {
-    /// It serves others, with a store and a disk that nobody else looks after.
+    /// Whether the agent has its own blob store, and must therefore manage free disk space itself.
     pub(crate) fn keeps_room(&self) -> bool {
         matches!(self.blobs, BlobsSetting::Own { .. })
     }
 }
 
-/// [`Config::leave_window_ms`] where nothing else is known: what an ordinary pod of GKE
-/// gets on a spot machine.
+/// Default for [`Config::leave_window_ms`]. This is the grace period of an ordinary GKE pod on a
+/// spot machine.
 pub const LEAVE_WINDOW_MS_DEFAULT: u64 = 15_000;
 
-/// What an agent holds locked in its data folder while it runs.
+/// Lock file, relative to the data directory, that a running agent holds.
 pub(crate) const LOCK: &str = "work/LOCK";
 
-/// Whether jobs may have containers.
+/// Whether jobs may use containers, and in which engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ContainersSetting {
     #[default]
     None,
-    /// From the machine's engine, with which they can do what they like: it is as good as root.
+    /// Jobs have unrestricted access to the machine's engine, which is equivalent to root access.
     OfMachine,
-    /// From an engine that each job has to itself and that may do what its steps may. Wants
+    /// Each job gets a private engine with the same permissions as its steps. Requires
     /// [`RunAs::PerSlotUid`].
     OfJob,
 }
 
-/// Where blobs are.
+/// Where the agent stores blobs.
 #[derive(Clone, Debug)]
 pub enum BlobsSetting {
-    /// In a store of its own under the data directory, filled over the wire.
+    /// In the agent's own store under the data directory, filled over the network.
     Own {
-        /// What it may take on disk, bytes.
+        /// Maximum size of the store on disk, in bytes.
         bytes_max: u64,
     },
-    /// In the coordinator's own store, in the same process.
+    /// In the store of a coordinator that runs in the same process.
     Shared(Store),
 }
 
-/// Who steps run as.
+/// The user that steps run as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunAs {
-    /// The agent's own user, with its home and its environment: for a person's own
-    /// machine, and for agents that serve one trust scope.
+    /// The agent's user, with its home directory and environment. Suitable for a developer's
+    /// machine and for agents that serve a single trust scope.
     SelfUser,
-    /// The agent's own user in a home of the job's own, with a short environment: a person's
-    /// machine then behaves as others do.
+    /// The agent's user, with a fresh home directory per job and a minimal environment. This makes
+    /// a developer's machine behave like other agents.
     SelfInNewHome {
-        /// `sudo` does what it says; else it refuses.
+        /// Whether steps may use `sudo`. If false, `sudo` fails.
         sudo: bool,
     },
-    /// A user of its own for each slot, `base` for slot 0 and so on, which owns the
-    /// job's workspace and nothing else. Needs root.
+    /// A dedicated user per slot, with UID `base` plus the slot index. The user owns only the job's
+    /// workspace. Requires root.
     PerSlotUid { base: u32 },
 }
 
 impl RunAs {
-    /// User and group of the steps in `slot`; none: the agent's own.
+    /// Returns the UID and GID of steps in `slot`, or `None` if steps run as the agent's user.
     pub fn of_slot(self, slot: u32) -> Option<(u32, u32)> {
         match self {
             Self::SelfUser | Self::SelfInNewHome { .. } => None,
@@ -127,8 +131,8 @@ impl RunAs {
         }
     }
 
-    /// How many slots there can be over all, for an agent that has `count` at once: one that
-    /// cannot be cleaned is replaced by a new one.
+    /// Returns the number of usable slot indices for an agent with `count` concurrent slots. Spare
+    /// indices replace slots that cannot be cleaned.
     pub(crate) fn indices(self, count: u32) -> u32 {
         match self {
             Self::SelfUser | Self::SelfInNewHome { .. } => u32::MAX,
@@ -136,7 +140,8 @@ impl RunAs {
         }
     }
 
-    /// Users of so many slots; none that is the agent's own.
+    /// Returns the UIDs of the first `slots` slots. The range is empty if steps run as the agent's
+    /// user.
     pub(crate) fn users(self, slots: u32) -> Range<u32> {
         match self {
             Self::SelfUser | Self::SelfInNewHome { .. } => 0..0,

@@ -1,4 +1,4 @@
-//! How the coordinator is reached.
+//! Opens gRPC channels to coordinators over mTLS, a Unix socket or the loopback interface.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,19 +9,20 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// How long one try to connect may take. In one region it takes milliseconds.
+/// Timeout of one connection attempt. Within a region, connecting takes milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a silent connection is tried, and how long an answer may take: a machine that
-/// is gone says nothing.
+/// Interval and timeout of keepalive pings. They detect a machine that vanished without closing its
+/// connections.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes a channel that connects when it is first used; with a token, a [`tls::bulk_channel`].
+/// Creates a lazily connecting channel to an endpoint. If a cancellation token is passed, the
+/// result is a [`tls::bulk_channel`].
 pub type Dial =
     Arc<dyn Fn(&str, Option<CancellationToken>) -> Result<Channel, EndpointError> + Send + Sync>;
 
-/// Whether the same call may go well a little later.
+/// Whether a call that failed with `status` may succeed when retried.
 pub(crate) fn is_transient(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -32,25 +33,26 @@ pub(crate) fn is_transient(status: &Status) -> bool {
             | Code::Aborted
             | Code::ResourceExhausted
             | Code::Internal
-            // Its certificate was over before the farm came back, and is renewed beside this.
+            // The agent's certificate expired during an outage, and a background task is renewing
+            // it.
             | Code::Unauthenticated
     )
 }
 
-/// A channel to `unix:/PATH`, or to `http://LOOPBACK:PORT` if `insecure_loopback`. It
-/// connects when it is first used, and again whenever it broke.
+/// Creates a channel to `unix:/PATH`, or to `http://LOOPBACK:PORT` if `insecure_loopback` is set.
+/// The channel connects on first use and reconnects after failures.
 ///
 /// # Errors
 ///
-/// [`EndpointError`] where the text names no place that may be spoken to.
+/// [`EndpointError`] if the endpoint is invalid or not allowed.
 pub fn connect(endpoint: &str, insecure_loopback: bool) -> Result<Channel, EndpointError> {
     dial(None, insecure_loopback)(endpoint, None)
 }
 
-/// [`connect`], for a [`crate::Cluster`]; over mTLS to `https://HOST:PORT`, where there is
-/// an identity to show.
+/// Returns a channel factory for a [`crate::Cluster`]. It accepts the same endpoints as
+/// [`connect`], and also `https://HOST:PORT` over mTLS if `identity` is given.
 pub fn dial(identity: Option<Arc<Identity>>, insecure_loopback: bool) -> Dial {
-    // A connection that is kept, and whose end is noticed.
+    // Settings for a long-lived connection, with keepalives to detect its loss.
     let lasting = no_address()
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)

@@ -1,4 +1,5 @@
-//! How much of a repository has to go along with a run.
+//! Determines how much Git history a run's source snapshot must include, from the workflow's
+//! checkout steps.
 
 use std::collections::BTreeSet;
 
@@ -9,15 +10,20 @@ use steading_pipeline::job::{StepKind, Text};
 
 use crate::runner::METADATA;
 
-/// Most actions of the source that are read; a checkout in a further one fetches what it lacks.
+/// Maximum number of local actions to read. A checkout in any further action fetches the history
+/// that it lacks.
 const ACTIONS_MAX: usize = 256;
 
-/// What a computed depth mostly comes to, and how many numbers of its expression, or of an action's file, are taken besides.
+/// The depths that a `fetch-depth` expression usually evaluates to, and the maximum number of
+/// further values to take from an expression or an action's metadata file.
 const USUAL: [u32; 3] = [0, 1, 2];
 const NUMBERS_MAX: usize = 4;
 
-/// What the checkouts of the pipeline ask for, and those of what it calls: how much history, and whether submodules. A value
-/// that is only known later may be anything, so that all goes along. `text_of` reads a file of the source.
+/// Returns the history depths and submodules needed by the checkouts in `pipeline` and in the
+/// workflows and actions that it calls.
+///
+/// An expression may evaluate to any depth, so it requires the full history. `text_of` reads a file
+/// from the source tree.
 pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> History {
     let (mut depths, mut submodules) = (BTreeSet::new(), false);
     let mut used = Vec::new();
@@ -33,7 +39,7 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
             }
             other => {
                 used.extend(other);
-                // It may pass that on.
+                // The action may pass this input on to a checkout.
                 depths.extend(
                     value("fetch-depth")
                         .iter()
@@ -45,7 +51,8 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
     }
     let mut read = BTreeSet::new();
     while let Some(action) = used.pop() {
-        // What is not read here may be the one that checks out: one of others, or one that a step writes.
+        // An action that cannot be read here may perform a checkout. This applies to third-party
+        // actions and to actions that a step generates.
         if !matches!(action, ActionReference::Native { .. } | ActionReference::Docker { .. }) {
             depths.insert(Depth::COMMIT);
         }
@@ -65,7 +72,7 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
     History { depths: depths.into_iter().collect(), submodules, ..History::default() }
 }
 
-/// The file of the action that lies in this folder of the source.
+/// Reads the metadata files of the local action in `folder`.
 fn texts_of(
     folder: &str,
     text_of: &dyn Fn(&str) -> Option<Vec<u8>>,
@@ -75,7 +82,8 @@ fn texts_of(
     texts.map(|text| String::from_utf8_lossy(&text).into_owned())
 }
 
-/// What stands behind a key in an action's file, of which nothing else matters here.
+/// Returns the values that follow `key` in an action's metadata. A text search is sufficient here,
+/// so the YAML is not parsed.
 fn values<'a>(text: &'a str, key: &str) -> impl Iterator<Item = &'a str> {
     let rests = text.split(key).skip(1);
     let values = rests.filter_map(|rest| rest.split(['#', ',', '}', ']', '\n']).next());
@@ -95,7 +103,7 @@ fn depths_named_in(text: &str) -> BTreeSet<Depth> {
         .collect()
 }
 
-/// What a checkout with these inputs may want.
+/// Returns the depths that a checkout with these `fetch-depth` and `fetch-tags` inputs may need.
 fn possible(commits: Option<&str>, tags: Option<&str>) -> BTreeSet<Depth> {
     let commits = match commits {
         None | Some("") => vec![1],

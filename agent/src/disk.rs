@@ -1,4 +1,4 @@
-//! How full a disk is.
+//! Measures free disk space and inodes, and decides whether a disk is nearly full or full.
 
 use std::io;
 use std::path::Path;
@@ -6,25 +6,27 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 use steading_cas::Usage;
 
-/// Nearly full: less than this part of its bytes, or of its files, is free, in hundredths.
+/// A disk is nearly full when less than this percentage of its bytes or inodes is free.
 const LOW_PERCENT: u64 = 5;
 
-/// On a large disk less is enough.
+/// Caps the percentage threshold on large disks.
 const LOW_MAX: Usage = Usage { bytes: 1 << 30, files: 50_000 };
 
-/// Full, so that what is written may fail: less than this part of what is nearly full.
+/// A disk is full, so that writes may fail, when its free space is below the nearly-full threshold
+/// divided by this number.
 const FULL_OF_LOW: u64 = 8;
 
-/// What is kept back for logs, at most: a job that ends on a full disk has to say why.
+/// Maximum space reserved for logs, so that a job that fails on a full disk can still report the
+/// cause.
 const RESERVE_BYTES_MAX: u64 = 16 << 20;
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// One look at a disk.
+/// A measurement of a disk's free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Look {
     free: Usage,
-    /// Below this it is nearly full.
+    /// The threshold below which the disk is nearly full.
     pub(crate) low: Usage,
 }
 
@@ -33,7 +35,7 @@ impl Look {
         let stat = statvfs(dir)?;
         let unit = stat.fragment_size();
         let part = |total: u64, max: u64| (total / 100 * LOW_PERCENT).min(max);
-        // Some file systems make files as long as there are bytes, and count none.
+        // File systems that allocate inodes dynamically report a total of zero.
         let files = if stat.files() == 0 { u64::MAX } else { stat.files_available() };
         Ok(Self {
             free: Usage { bytes: stat.blocks_available() * unit, files },
@@ -53,13 +55,14 @@ impl Look {
             || self.free.files < self.low.files / FULL_OF_LOW
     }
 
-    /// What is kept back for logs, bytes. A disk is full also when that was given back.
+    /// Returns the number of bytes to reserve for logs. The reserve is small enough that a full
+    /// disk still counts as full after its release.
     pub(crate) fn reserve(&self) -> u64 {
         (self.low.bytes / FULL_OF_LOW / 2).clamp(1, RESERVE_BYTES_MAX)
     }
 
-    /// Whose files a full disk is full of: who has most of what it lacks, unless it would lack that
-    /// without them, too.
+    /// Finds the consumer responsible for a full disk: the largest user of the exhausted resource.
+    /// Returns `None` if the disk would still be nearly full without that consumer.
     pub(crate) fn full_by<T>(&self, used: Vec<(T, Usage)>) -> Option<(T, Usage)> {
         let lacks_bytes = self.free.bytes < self.low.bytes / FULL_OF_LOW;
         let lacking = |of: Usage| if lacks_bytes { of.bytes } else { of.files };
@@ -91,7 +94,7 @@ mod tests {
 
     #[test]
     fn room_is_of_bytes_and_of_files() {
-        // (free bytes, free files) -> (nearly full, full, what is said)
+        // Each case: free MiB, free inodes, nearly full, full, expected message.
         for (bytes, files, low, full, said) in [
             (100, 100, false, false, ""),
             (79, 100, true, false, "nearly full: 79 MiB free, 80 MiB required"),
@@ -123,7 +126,7 @@ mod tests {
     fn a_disk_is_full_by_who_has_most_of_what_it_lacks() {
         let low = Usage { bytes: 80 * MIB, files: 160 };
         let of = |mib: u64, files: u64| Usage { bytes: mib * MIB, files };
-        // Free, and what jobs 0 and 1 have -> whose files it is full of.
+        // Each case: free space, the usage of jobs 0 and 1, the job to blame.
         for (free, jobs, by) in [
             (of(0, 500), [of(9_000, 5), of(200, 500)], Some(0)),
             (of(500, 0), [of(9_000, 200), of(0, 10_000)], Some(1)),

@@ -1,15 +1,16 @@
-//! Paths as `@actions/glob` reads them: names that are patterns.
+//! Parses path patterns with the semantics of `@actions/glob`.
 
 use std::path::{Component, Path};
 
-/// What has a meaning in a pattern.
+/// Characters with a special meaning in a glob pattern.
 const SPECIAL: [char; 8] = ['*', '?', '[', ']', '{', '}', '!', '\\'];
 
-/// Refuses what GitHub's client refuses: a way up, or a step that is none behind the first.
+/// Rejects the patterns that `@actions/glob` rejects: any `..` segment, and a `.` segment after the
+/// first.
 ///
 /// # Errors
 ///
-/// What to write instead.
+/// A message that suggests an alternative.
 pub(crate) fn check(path: &str) -> Result<(), String> {
     let mut parts = path.split('/').enumerate();
     match parts.any(|(at, part)| part == ".." || part == "." && at > 0) {
@@ -21,7 +22,8 @@ pub(crate) fn check(path: &str) -> Result<(), String> {
     }
 }
 
-/// The names of an absolute path as patterns, `.` and `..` gone by the words alone.
+/// Makes `path` absolute and splits it into one glob pattern per segment. `.` and `..` are resolved
+/// lexically.
 pub(crate) fn parts_of(path: &str, workspace: &Path, home: Option<&Path>) -> Vec<String> {
     let tilde = path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'));
     let (from, rest) = match (tilde, home) {
@@ -43,7 +45,7 @@ pub(crate) fn parts_of(path: &str, workspace: &Path, home: Option<&Path>) -> Vec
     parts
 }
 
-/// Braces and what is not closed stand for themselves.
+/// Escapes braces and an unclosed `[`, which `@actions/glob` treats as literals.
 pub(crate) fn pattern_of(name: &str) -> String {
     let mut out = String::with_capacity(name.len());
     for (at, c) in name.char_indices() {
@@ -66,7 +68,7 @@ pub(crate) fn escaped(name: &str) -> String {
     out
 }
 
-/// The one name that a pattern matches, if it is one.
+/// Returns the literal name if `pattern` can match only one name.
 pub(crate) fn literal(pattern: &str) -> Option<String> {
     let mut name = String::with_capacity(pattern.len());
     let mut chars = pattern.chars();
@@ -74,7 +76,7 @@ pub(crate) fn literal(pattern: &str) -> Option<String> {
         match c {
             '*' | '?' => return None,
             '[' => {
-                // A set of one.
+                // A character class with a single member is a literal.
                 name.push(chars.next().filter(|c| *c != '!' && *c != '^')?);
                 chars.next().filter(|c| *c == ']')?;
             }

@@ -1,4 +1,5 @@
-//! Hidden sub-commands: what this program is when it starts itself again.
+//! Dispatches the hidden subcommands with which the agent re-executes its own binary, for example
+//! as a supervisor or a sandbox.
 
 use std::ffi::OsString;
 use std::os::fd::RawFd;
@@ -8,12 +9,11 @@ use nix::libc::STDERR_FILENO;
 
 use crate::{containers, hooks, native, sandbox, supervisor};
 
-/// Runs a hidden sub-command if `arguments` (the program's name first) names one,
-/// and returns its exit code.
+/// Runs the hidden subcommand named in `arguments`, if any, and returns its exit code. The first
+/// argument is the program name.
 ///
-/// Every binary that embeds an agent calls this first thing in `main`, before it
-/// reads its arguments or starts a runtime: the sub-commands must be the only
-/// thread of their process.
+/// Every binary that embeds an agent must call this at the start of `main`, before it parses
+/// arguments or starts a runtime. The subcommands require a single-threaded process.
 pub fn hidden_main(arguments: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     let mut arguments = arguments.into_iter();
     let (name, arguments): (_, Vec<OsString>) = (arguments.next()?, arguments.collect());
@@ -36,12 +36,13 @@ pub fn hidden_main(arguments: impl IntoIterator<Item = OsString>) -> Option<Exit
     })
 }
 
-/// Closes what whoever started the agent left open, as `flock` does, or a shell's `<(…)`: it is none of a job's.
-/// The agent itself keeps it. Only for a process that has opened nothing yet.
+/// Closes file descriptors inherited from the agent's parent, such as those of `flock` or a shell's
+/// `<(…)`, so that jobs cannot access them. The agent's own process keeps them. Call this only
+/// before the process opens any file.
 fn close_inherited() {
     let Ok(open) = std::fs::read_dir("/proc/self/fd") else { return };
     let numbers = open.flatten().filter_map(|it| it.file_name().to_str()?.parse::<RawFd>().ok());
-    // Once the listing, which is among them, is closed.
+    // Collect the numbers first, so that the directory listing's own descriptor is already closed.
     for number in Vec::from_iter(numbers).into_iter().filter(|it| *it > STDERR_FILENO) {
         let _ = nix::unistd::close(number);
     }

@@ -1,8 +1,9 @@
-//! What GitHub's runner starts of ours, as the job's user: its hooks, and what stands where its `node` was. Each
-//! asks the agent one thing, over a socket in the job's folder.
+//! The helper commands that GitHub's runner executes as the job's user: the job-started hook, the
+//! container hook, and a wrapper that replaces its `node`.
 //!
-//! The question is a line of JSON. The answer is frames of a kind, four bytes of length and so many bytes; the
-//! last one is [`END`].
+//! Each helper sends one request to the agent over a socket in the job's directory. The request is
+//! a line of JSON. The response is a series of frames, each with a kind byte, a four-byte length
+//! and a payload. The last frame has the kind [`END`].
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -20,32 +21,33 @@ use serde_json::Value;
 use crate::containers::short;
 use crate::results::pass_by_proxies;
 
-/// The hidden sub-commands.
+/// The hidden subcommands for the two hooks.
 pub(crate) const STARTED_COMMAND: &str = "__job-started";
 pub(crate) const CONTAINER_COMMAND: &str = "__container-hook";
 
-/// Names the socket.
+/// The environment variable that holds the socket's path.
 pub(crate) const SOCKET_VARIABLE: &str = "STEADING_HOOKS";
 
-/// What this program is called where it stands for node, and what that is called then.
+/// The file names of the `node` wrapper and of the real `node` binary next to it.
 pub(crate) const NODE: &str = "node";
 pub(crate) const REAL_NODE: &str = "node.real";
 
-/// Kinds of frames.
+/// Frame kinds: standard output, standard error and the final result.
 pub(crate) const OUT: u8 = 1;
 pub(crate) const ERR: u8 = 2;
 pub(crate) const END: u8 = 3;
 
-/// How long an action waits to hear where the cache is. Then it talks to GitHub.
+/// How long the `node` wrapper waits for the agent's cache address. After the timeout, the action
+/// uses GitHub's cache.
 const NODE_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) enum Question {
-    /// May this job run here?
+    /// Checks whether this job may run on this agent.
     Started(Started),
-    /// Where are caches for an action that was given these?
+    /// Requests the cache settings for an action that received this runtime token and results URL.
     Action { token: String, results: String },
-    /// What the runner says to its container hooks, and what the job's services are called.
+    /// The input that the runner passed to its container hook, and the names of the job's services.
     Container { input: Value, services: Vec<String> },
 }
 
@@ -60,15 +62,16 @@ pub(crate) struct Started {
     pub(crate) default_branch: String,
 }
 
-/// The last frame.
+/// Payload of the last frame.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub(crate) struct End {
     pub(crate) code: u8,
-    /// An action's variables, or what a container hook answers.
+    /// Environment variables for an action, or the response of a container hook.
     pub(crate) answer: Value,
 }
 
-/// Runs what these arguments stand for, if they are one of ours. `name`: by which this program was started.
+/// Runs the helper that `name` (the program name) or `arguments` select. Returns `None` if they
+/// select no helper.
 pub(crate) fn main(name: &OsStr, arguments: &[OsString]) -> Option<ExitCode> {
     let done = match arguments.first().and_then(|first| first.to_str()) {
         _ if Path::new(name).file_name() == Some(OsStr::new(NODE)) => node(arguments),
@@ -98,7 +101,8 @@ fn started() -> io::Result<u8> {
     Ok(ask(&Question::Started(started), None)?.code)
 }
 
-/// No script would do here: a shell drops variables like `INPUT_FETCH-DEPTH`.
+/// Executes the real `node` with the agent's cache settings. A shell script could not do this,
+/// because shells drop variables such as `INPUT_FETCH-DEPTH`.
 fn node(arguments: &[OsString]) -> io::Result<u8> {
     let mut node = Command::new(env::current_exe()?.with_file_name(REAL_NODE));
     if let (Ok(token), Ok(results)) =
@@ -122,10 +126,11 @@ fn container() -> io::Result<u8> {
     let args = &input["args"];
     let mounts = [args, &args["container"]].map(|it| it["systemMountVolumes"].as_array());
     for mount in mounts.into_iter().flatten().flatten() {
-        // Docker would make them for root, and Podman not at all. One is a socket.
+        // Create missing mount sources, which Docker would create as root and Podman would not
+        // create. Errors are ignored because one source is a socket.
         let _ = fs::create_dir_all(mount["sourceVolumePath"].as_str().unwrap_or_default());
     }
-    // It lies in `ROOT/_work/_temp/FOLDER`.
+    // The response file is in `ROOT/_work/_temp/DIRECTORY`.
     let root = response.ancestors().nth(4).filter(|_| input["command"] == "prepare_job");
     let services = root.and_then(service_names).unwrap_or_default();
     let End { code, answer } = ask(&Question::Container { input, services }, None)?;
@@ -135,8 +140,8 @@ fn container() -> io::Result<u8> {
     Ok(code)
 }
 
-/// A hook is not told what services are called, and that is their host name. The runner has written all that
-/// GitHub told it of the job into its own log, though.
+/// Reads the names of the job's services from the runner's diagnostic log, which contains the whole
+/// job message. The hook's input omits these names, but they are needed as host names.
 fn service_names(root: &Path) -> Option<Vec<String>> {
     let mut logs =
         fs::read_dir(root.join("_diag")).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
@@ -153,7 +158,8 @@ fn service_names(root: &Path) -> Option<Vec<String>> {
     })
 }
 
-/// Passes on what the agent says until its answer ends.
+/// Sends a request to the agent, and copies output frames to stdout and stderr until the last frame
+/// arrives.
 fn ask(question: &Question, wait_max: Option<Duration>) -> io::Result<End> {
     let socket = env::var_os(SOCKET_VARIABLE).ok_or(io::ErrorKind::NotFound)?;
     let (_folder, socket) = short(Path::new(&socket))?;

@@ -1,4 +1,4 @@
-//! The agent's certificate: got once by a token, renewed by itself.
+//! Obtains the agent's client certificate with a join token, and renews it automatically.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,14 +8,17 @@ use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken};
 
 use crate::cluster::Cluster;
 
-/// The agent's certificate in `dir`, where one of the coordinators asks for one. `token` is needed
-/// once: who has joined, and was not away for a month, has no use for it, unless it is of another farm
-/// than the certificate: one that was restored from a backup, for example.
+/// Loads the agent's certificate from `dir`, or obtains one with `token`. Returns `None` if no
+/// endpoint uses TLS.
+///
+/// The token is needed only for the first start, after the agent has been offline for a month, or
+/// when the token belongs to a different farm than the certificate. A farm that was restored from a
+/// backup is an example of the last case.
 ///
 /// # Errors
 ///
-/// There is neither a certificate nor a token, the token is refused, or the certificate
-/// is another agent's.
+/// There is neither a certificate nor a token, the token is rejected, or the certificate belongs to
+/// another agent.
 pub async fn identity(
     (dir, data_dir): (&Path, &Path),
     name: &str,
@@ -31,7 +34,8 @@ pub async fn identity(
         false => None,
     };
     if let Some(over) = known.as_ref().filter(|it| tls::is_over(it)) {
-        // Those that it is told may have been replaced while it was away.
+        // Also try the saved endpoints. The configured coordinators may have been replaced while
+        // the agent was offline.
         let all =
             Cluster::new(endpoints.to_vec(), crate::connect::dial(Some(Arc::clone(over)), true))?;
         drop(all.remember(data_dir, over.current().certified.id.cluster()));
@@ -50,8 +54,8 @@ pub async fn identity(
         (Some(identity), Some(token)) if !IdentityFiles::read(dir)?.knows(token.pin) => {
             match join(&token).await {
                 Ok(joined) => joined,
-                // The token may be the one that it came with, long ago, made by a coordinator
-                // that has left since.
+                // This may be the agent's original token, issued by a coordinator that has since
+                // been removed.
                 Err(error) => {
                     tracing::warn!(
                         %error,
@@ -62,13 +66,14 @@ pub async fn identity(
             }
         }
         (Some(identity), _) => identity,
-        // The token is mostly the one that it came with, long ago.
+        // The token is usually the agent's original one, so fall back to renewal if joining fails.
         (None, Some(token)) => match (join(&token).await, over) {
             (Ok(joined), _) => joined,
             (Err(refused), None) => return Err(refused).context("cannot join the farm"),
             (Err(refused), Some(over)) => {
                 let back = come_back(over, &secure).await;
-                // The last line is read, and it is the certificate's that names the cure.
+                // Put the certificate error last, because users read the last line and that error
+                // names the fix.
                 back.map_err(|error| match error.is_expired() {
                     true => not_renewed(&error).context(format!("cannot join the farm: {refused}")),
                     false => {
@@ -101,14 +106,14 @@ pub async fn identity(
     Ok(Some(identity))
 }
 
-/// The farm has denied or removed this agent: to start it again does not help.
+/// The farm has denied or removed this agent. Restarting the agent does not help.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct KeptOut(pub(crate) String);
 
 fn not_renewed(error: &tls::EnrollError) -> anyhow::Error {
     match error.is_expired() {
-        // The coordinator knows better which token it takes.
+        // The coordinator's message already specifies which kind of token is required.
         true => anyhow::anyhow!("{error} (pass `--join TOKEN`)"),
         false => lost(&format!("the certificate has expired and could not be renewed: {error}")),
     }
@@ -121,7 +126,8 @@ fn lost(why: &str) -> anyhow::Error {
     )
 }
 
-/// Renews a certificate that is over. Where nobody answers, it is tried again later.
+/// Renews an expired certificate. If no coordinator is available, returns the expired identity so
+/// that renewal can be retried later.
 async fn come_back(
     over: Arc<Identity>,
     endpoints: &[String],
@@ -139,7 +145,7 @@ async fn come_back(
     }
 }
 
-/// Renews the certificate whenever it is due, until it is dropped.
+/// Renews the certificate whenever renewal is due. The future never completes.
 pub async fn keep_identity(identity: Option<Arc<Identity>>, cluster: Cluster) {
     match identity {
         Some(identity) => {

@@ -1,26 +1,27 @@
-//! Keeps processes away from the kernel's keyrings: those belong to a user or a session, not to a
-//! job, so that what one job puts there the next one reads.
+//! A seccomp filter that blocks the kernel's keyrings. Keyrings belong to a user or a session, so a
+//! later job could read the keys that an earlier job stored.
 
 use std::io;
 
 use nix::libc::ENOSYS;
 use seccompiler::{apply_filter, sock_filter};
 
-/// Ways to call the kernel, as `linux/audit.h` numbers them, each with the number of `add_key`.
-/// `request_key` and `keyctl` follow it everywhere.
+/// System call ABIs, as numbered in `linux/audit.h`, each with its number for `add_key`. In every
+/// ABI, `request_key` and `keyctl` have the next two numbers.
 const CALLS: [(u32, u32); 4] = [
-    // x86-64, and i386 on it
+    // x86-64 and i386
     (0xc000_003e, 248),
     (0x4000_0003, 286),
-    // AArch64, and 32-bit ARM on it
+    // AArch64 and 32-bit ARM
     (0xc000_00b7, 217),
     (0x4000_0028, 309),
 ];
 
-/// Marks calls of x86-64 with short pointers, which have the same numbers.
+/// The bit that marks system calls of the x32 ABI, which otherwise have the same numbers as on
+/// x86-64.
 const X32: u32 = 0x4000_0000;
 
-/// Where a filter finds the number of a call, and the way it came, bytes.
+/// Byte offsets of the system call number and the ABI in `seccomp_data`.
 const NUMBER: u32 = 0;
 const WAY: u32 = 4;
 
@@ -34,11 +35,11 @@ const RETURN: u16 = 0x06;
 const ALLOW: u32 = 0x7fff_0000;
 const ERRNO: u32 = 0x0005_0000;
 
-/// For this thread and all that it starts from now on, the kernel has no keyrings.
+/// Makes the keyring system calls fail with `ENOSYS` in this thread and its future children.
 ///
 /// # Errors
 ///
-/// The kernel has no filters.
+/// The kernel does not support seccomp filters.
 pub(crate) fn refuse() -> io::Result<()> {
     apply_filter(&program()).map_err(io::Error::other)
 }

@@ -1,4 +1,5 @@
-//! Runs jobs: session with the coordinator, workspace, executors.
+//! The Steading agent. It holds a session with the leading coordinator, accepts leases on jobs,
+//! runs their steps under a supervisor process, and reports the results.
 
 mod agents;
 mod allowed;

@@ -1,4 +1,5 @@
-//! What the tests of this crate start in place of `stead`, to be a supervisor or a sandbox.
+//! A minimal binary that this crate's tests run instead of `stead` to execute hidden subcommands,
+//! such as the supervisor and the sandbox.
 
 use std::process::ExitCode;
 

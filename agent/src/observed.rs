@@ -1,4 +1,4 @@
-//! What an agent shows of itself to those who watch farms: nothing that names a job.
+//! The agent's metrics and readiness state. Nothing here identifies a job.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use steading_model::StepCounts;
 use tokio_util::sync::CancellationToken;
 
-/// What is shown, for whoever reads it.
+/// Registers the descriptions of the agent's metrics.
 pub fn describe() {
     for (name, what) in [
         (
@@ -28,28 +28,28 @@ pub fn describe() {
     describe_counter!("steading_agent_fetched_bytes_total", Unit::Bytes, fetched);
 }
 
-/// Whether the agent takes jobs.
+/// Tracks whether the agent is ready to accept jobs.
 #[derive(Clone, Debug, Default)]
 pub struct Health(Arc<Mutex<Known>>, CancellationToken);
 
 #[derive(Debug, Default)]
 struct Known {
     is_connected: bool,
-    /// Why it takes none.
+    /// The reason why the agent is not accepting jobs, if any.
     lack: Option<String>,
 }
 
 impl Health {
-    /// Looks at what can be counted only now.
+    /// Updates the readiness gauge. Call this before exporting metrics.
     pub fn observe(&self) {
         gauge!("steading_agent_ready").set(f64::from(u8::from(self.is_ready().is_ok())));
     }
 
-    /// Whether it takes jobs.
+    /// Checks whether the agent is accepting jobs.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// The reason why it is not.
     pub fn is_ready(&self) -> Result<(), String> {
         let known = self.0.lock();
         match &known.lack {
@@ -59,8 +59,8 @@ impl Health {
         }
     }
 
-    /// Resolves when an agent that ends has no more to tell its coordinator. Its supervisors may
-    /// still be ending.
+    /// Resolves when an agent that is shutting down has sent its last message to the coordinator.
+    /// Its supervisors may still be exiting.
     pub async fn signed_off(&self) {
         self.1.cancelled().await;
     }
@@ -78,7 +78,7 @@ impl Health {
     }
 }
 
-/// A job that runs, for as long as this is there.
+/// Counts a job in the `steading_agent_jobs` gauge until this value is dropped.
 pub(crate) struct Running;
 
 impl Running {

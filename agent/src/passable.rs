@@ -1,5 +1,5 @@
-//! Whether users that have nothing to do with a folder can pass to it: jobs that run as
-//! users of their own must reach their workspaces through every folder above.
+//! Checks whether other users can traverse the path to a directory. Jobs that run as dedicated
+//! users need search permission on every ancestor of their workspace.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 
 use steading_base::if_there;
 
-/// Lets others pass, in a folder's mode.
+/// The mode bit that grants search permission to other users (`o+x`).
 const OTHERS_PASS: u32 = 0o001;
 
-/// Those of the folder and the folders above it that let nobody else pass, the topmost one
-/// first. What does not exist yet counts as open: whoever makes it sees to that.
+/// Returns the directories among `dir` and its ancestors that lack `o+x`, outermost first.
+/// Directories that do not exist yet are skipped, because their creator sets the mode.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// A directory's metadata cannot be read.
 pub fn closed_to_others(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let dir = std::path::absolute(dir)?;
     let mut above = dir.ancestors();
@@ -35,7 +35,7 @@ pub fn closed_to_others(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(closed)
 }
 
-/// The command that opens them, as a person types it.
+/// Returns the shell command that makes the directories in `closed` traversable.
 pub fn command_to_open(closed: &[PathBuf]) -> String {
     let folders: Vec<String> = closed.iter().map(|folder| folder.display().to_string()).collect();
     format!("chmod o+x {}", folders.join(" "))
@@ -56,7 +56,7 @@ mod tests {
         create_dir(&inner).unwrap();
         let mode = |path: &Path, mode| set_permissions(path, Permissions::from_mode(mode)).unwrap();
         let work = inner.join("not/there/yet");
-        // Whatever the folders above the test's own are.
+        // Ignore the ancestors of the test's own directory.
         let closed = |path: &Path| -> Vec<PathBuf> {
             let closed = closed_to_others(path).unwrap().into_iter();
             closed.filter(|folder| folder.starts_with(&top)).collect()
@@ -65,7 +65,7 @@ mod tests {
             ([0o711, 0o711, 0o755], vec![]),
             ([0o700, 0o711, 0o711], vec![&top]),
             ([0o711, 0o750, 0o711], vec![&outer]),
-            // To look into a folder is not to pass through it.
+            // Read permission does not imply search permission.
             ([0o711, 0o754, 0o710], vec![&outer, &inner]),
         ] {
             let [first, second, third] = modes;
@@ -74,7 +74,7 @@ mod tests {
             mode(&top, first);
             assert_eq!(closed(&work).iter().collect::<Vec<_>>(), want, "{modes:?}");
         }
-        // A link leads through the folders that it points to.
+        // For a symlink, the ancestors of its target are checked.
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&inner, &link).unwrap();
         assert_eq!(closed(&link), [outer.clone(), inner.clone()]);

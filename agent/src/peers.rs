@@ -1,4 +1,5 @@
-//! Other agents, as far as they spare the coordinators bytes: asking who has something, and serving the store.
+//! Blob transfers between agents, which reduce the load on the coordinators. This module finds
+//! peers that hold a tree, and serves this agent's store to other agents.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -18,48 +19,50 @@ use tokio::time::Instant;
 
 use crate::agents::Agents;
 
-/// How long the leader may take to name holders. Then there are none.
+/// Timeout for the leader's list of peers. After the timeout, the agent proceeds without peers.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// For how long a holder is left alone that could not be reached, and one that sent wrong bytes.
+/// How long to avoid a peer that was unreachable, and a peer that sent corrupt data.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(600);
 const LIAR_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// And one that was late in two fetches, within [`UNREACHABLE_FOR`]: short, for it may have been this machine.
+/// How long to avoid a peer that was slow twice within [`UNREACHABLE_FOR`]. The time is short
+/// because this machine may have been the cause.
 const LATE_FOR: Duration = Duration::from_secs(60);
 
-/// Announcements under way. More are not made.
+/// Maximum number of announcements in flight. Further announcements are dropped.
 const ANNOUNCING_MAX: usize = 64;
 
-/// Holders that are left alone.
+/// Maximum number of peers on the avoid list.
 const SHUNNED_MAX: usize = 10_000;
 
-/// How an agent deals with others.
+/// Settings for blob transfers between agents.
 #[derive(Clone, Debug)]
 pub struct Sharing {
     pub identity: Arc<Identity>,
-    /// Where it serves them. None: it only fetches.
+    /// The address on which to serve blobs. With `None`, the agent only fetches.
     pub listen: Option<SocketAddr>,
-    /// Where they reach that, `https://HOST:PORT`, if not as it is.
+    /// The `https://HOST:PORT` address to advertise, if it differs from the listening address.
     pub endpoint: Option<String>,
 }
 
-/// What an agent knows of others.
+/// The agent's state for blob transfers with other agents.
 #[derive(Debug)]
 pub(crate) struct Neighbours {
     agents: Agents,
     identity: Arc<Identity>,
-    /// Empty where it does not serve.
+    /// The advertised address, or an empty string if the agent does not serve blobs.
     endpoint: String,
     key: [u8; 32],
     shunned: Mutex<Shunned>,
-    /// Each ends within [`ANSWER_MAX`].
+    /// Announcements in flight. Each ends within [`LOOKUP_TIMEOUT`].
     announcing: Mutex<JoinSet<()>>,
     _serving: JoinSet<()>,
 }
 
 impl Neighbours {
-    /// Serves the store of these blobs for as long as it lives, if it is to.
+    /// Sets up peer transfers. If `sharing` has a listening address, the local store is served
+    /// until the returned value is dropped.
     pub(crate) async fn start(
         sharing: Sharing,
         agents: Agents,
@@ -79,7 +82,7 @@ impl Neighbours {
         Ok(Self { agents, identity, endpoint: told, key, shunned, announcing, _serving: serving })
     }
 
-    /// Those of the job that has this lease.
+    /// Returns the peer source for the job that holds `lease`.
     pub(crate) fn of(self: &Arc<Self>, lease: v1::Lease) -> Arc<dyn Peers> {
         Arc::new(OfJob { all: Arc::clone(self), lease })
     }
@@ -100,7 +103,8 @@ struct OfJob {
 }
 
 impl OfJob {
-    /// Once: a leader that is away, or of an earlier version, names nobody.
+    /// Sends `request` to the leader without retrying. Returns no peers if the leader is
+    /// unreachable or too old to support the call.
     async fn ask(&self, request: v1::ShareTreeRequest) -> Vec<v1::Holder> {
         let request = v1::ShareTreeRequest { lease: Some(self.lease), ..request };
         let mut client = self.all.agents.client();
@@ -150,7 +154,8 @@ impl Peers for OfJob {
     }
 }
 
-/// Until when each is left alone. It is remembered beyond that.
+/// Maps each avoided peer to the end of its penalty. Entries are kept after that time, so that
+/// repeated faults can be recognized.
 #[derive(Debug, Default)]
 struct Shunned(HashMap<String, Instant>);
 
@@ -159,7 +164,8 @@ impl Shunned {
         self.0.get(name).is_some_and(|until| Instant::now() < *until)
     }
 
-    /// For how long; none where it is forgiven this once.
+    /// Records a fault, and returns how long the peer is avoided. Returns `None` the first time
+    /// that a peer is slow.
     fn add(&mut self, name: &str, fault: Fault) -> Option<Duration> {
         let now = Instant::now();
         self.0.retain(|_, until| now < *until + UNREACHABLE_FOR);

@@ -1,4 +1,5 @@
-//! What it takes to run one process under a supervisor, and how it ended.
+//! The types for running a process under a supervisor: the command, its output sink and its exit
+//! status.
 
 use std::io::{self, PipeReader};
 use std::path::{Path, PathBuf};
@@ -6,38 +7,42 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// One process to run.
+/// A process to run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// The program, looked up in PATH of `env` where it has no `/`, and its arguments.
+    /// The program and its arguments. A program name without `/` is looked up in the `PATH` from
+    /// `env`.
     pub argv: Vec<String>,
-    /// The whole environment, unless it inherits.
+    /// The complete environment, unless `inherits` is set.
     pub env: Vec<(String, String)>,
     pub cwd: PathBuf,
-    /// User and group to run as; the supervisor's own where none.
+    /// The UID and GID to run as. `None` keeps the supervisor's user.
     pub user: Option<(u32, u32)>,
-    /// Other groups of that user.
+    /// Supplementary group IDs.
     #[serde(default)]
     pub groups: Vec<u32>,
-    /// Then it is stopped as by a cancel. Time in which the tree is frozen does not count.
+    /// The process is cancelled after this time. Time spent frozen does not count.
     pub timeout: Option<Duration>,
-    /// This very program, whatever `argv` calls it, started where the machine is seen as it is
-    /// and not as the job sees it: it makes its own sandbox.
+    /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's mount view. Used for
+    /// processes that set up their own sandbox.
     #[serde(default)]
     pub outside: bool,
-    /// It has what its supervisor has in its environment, but for what `env` says.
+    /// Whether the process inherits the supervisor's environment. Values in `env` take precedence.
     #[serde(default)]
     pub inherits: bool,
-    /// Its input is `/dev/null`, as that of a container is, and not [`no_input`].
+    /// Whether standard input is `/dev/null`, as in a container, instead of the pipe from
+    /// [`no_input`].
     #[serde(default)]
     pub reads_null: bool,
 }
 
-/// `MAX_ARG_STRLEN` of execve(2) with pages of 4 KiB, bytes: of `NAME=VALUE` and a NUL.
+/// Maximum size of `NAME=VALUE` including its NUL terminator, in bytes. This is `MAX_ARG_STRLEN` of
+/// execve(2) with 4 KiB pages.
 const VARIABLE_BYTES_MAX: usize = 128 << 10;
 
 impl Command {
-    /// For people. Linux speaks of arguments where a variable is too long.
+    /// Explains a failed start to the user. Linux reports an oversized environment variable as
+    /// "argument list too long", which is misleading.
     pub(crate) fn why_not_started(&self, error: &io::Error) -> String {
         let long =
             self.env.iter().find(|(name, it)| name.len() + it.len() + 2 > VARIABLE_BYTES_MAX);
@@ -52,31 +57,35 @@ impl Command {
     }
 }
 
-/// What a step reads: an empty pipe, as under GitHub's runner. Programs tell that from `/dev/null`: `rg` then searches
-/// the pipe, and not the folder.
+/// Returns an empty pipe as a step's standard input, as GitHub's runner does. The difference from
+/// `/dev/null` matters: `rg`, for example, searches a pipe instead of the working directory.
 pub(crate) fn no_input() -> io::Result<PipeReader> {
     Ok(io::pipe()?.0)
 }
 
-/// Where programs are looked for when PATH is unset, as execvp does.
+/// The search path that execvp uses when `PATH` is unset.
 pub(crate) const PATH_WHEN_UNSET: &str = "/bin:/usr/bin";
 
-/// Where a program is that is in no folder of PATH. GitHub's runner finds the shell also for a step that has lost its PATH, as by
-/// `PATH: $PATH:/more`.
+/// Looks for `bash` or `sh` in the default search path. GitHub's runner finds the shell even if a
+/// step has broken its `PATH`, for example with `PATH: $PATH:/more`.
 pub(crate) fn beyond_path(program: &str) -> Option<PathBuf> {
     let folders = PATH_WHEN_UNSET.split(':').filter(|_| ["bash", "sh"].contains(&program));
     folders.map(|folder| Path::new(folder).join(program)).find(|file| file.is_file())
 }
 
-/// What a script's file is called. `extension`: with its dot, if it has one.
+/// Returns the file name for a step's script. `extension` includes the dot, or is empty.
 pub(crate) fn script_name(extension: &str) -> String {
-    // Python looks for modules beside its script first: by this name none can be imported.
+    // Python searches the script's directory for modules first. A name with a hyphen cannot shadow
+    // a module.
     format!("{}{extension}", if extension == ".py" { "step-script" } else { "script" })
 }
 
-/// A script as its file holds it. GitHub's runner leaves SIGPIPE ignored in what it starts, so that
-/// `nm FILE | grep -q NAME` succeeds there with `pipefail`. The standard library puts the signal's default action back in
-/// every child, so a shell is told itself: within a line, for the numbers of lines to stay.
+/// Returns the contents of a step's script file.
+///
+/// GitHub's runner leaves SIGPIPE ignored in its children, so `nm FILE | grep -q NAME` succeeds
+/// there with `pipefail`. Rust's standard library restores the default action in every child, so
+/// the script ignores the signal with a `trap`. The trap shares the script's first line to preserve
+/// line numbers.
 pub(crate) fn script_file(shell: &[String], script: &str) -> String {
     with_traps(shell, script, &format!("trap '' PIPE; {ENDS_AT_INT}"))
 }
@@ -85,10 +94,10 @@ pub(crate) fn script_file(shell: &[String], script: &str) -> String {
 /// 2.11.19 exits with 0 when it is interrupted.
 pub(crate) const ENDS_AT_INT: &str = "trap 'exit 130' INT; ";
 
-/// The script with these before its first line, if it is one of `bash` or `sh`.
+/// Prepends `traps` to the script if `shell` runs it with `bash` or `sh`.
 pub(crate) fn with_traps(shell: &[String], script: &str, traps: &str) -> String {
     let [before @ .., file] = shell else { return script.to_owned() };
-    // After `-c`, or another file, it may be for any program.
+    // After `-c` or another file name, the script may be the input of some other program.
     let is_option = |pair: &[String]| match pair[1].strip_prefix(['-', '+']) {
         Some(letters) => letters.starts_with('-') || !letters.contains('c'),
         None => pair[0].ends_with(['o', 'O']),
@@ -96,22 +105,25 @@ pub(crate) fn with_traps(shell: &[String], script: &str, traps: &str) -> String 
     let program = before.first().and_then(|program| program.rsplit('/').next());
     let reads_it =
         matches!(program, Some("bash" | "sh")) && file == "{0}" && before.windows(2).all(is_option);
-    // The file may still be executed by itself.
+    // Keep the shebang first, because the file may also be executed directly.
     let first = if script.starts_with("#!") { script.split_inclusive('\n').next() } else { None };
     let (first, rest) = script.split_at(first.map_or(0, str::len));
     format!("{first}{}{rest}", if reads_it && !rest.is_empty() { traps } else { "" })
 }
 
-/// What a job left running. Processes are `pid (NUMBER) (NAME)`, as GitHub's runner tells them.
+/// The processes that a job left running. Each is formatted as `pid (NUMBER) (NAME)`, as by
+/// GitHub's runner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leftovers {
-    /// So many were killed.
+    /// Number of processes that were killed.
     pub killed: u32,
-    /// The first of them.
+    /// The first few of the killed processes.
     pub named: Vec<String>,
-    /// They go on: the supervisor may not kill them, or they hang in the kernel.
+    /// Processes that survived, because the supervisor may not signal them or they are stuck in the
+    /// kernel.
     pub stay: Vec<String>,
-    /// The supervisor has another priority, other limits or processors than it began with, and would pass them on.
+    /// Whether the supervisor's priority, resource limits or CPU affinity have changed. Later jobs
+    /// would inherit such a change.
     pub changed: bool,
 }
 
@@ -120,58 +132,59 @@ pub struct Leftovers {
 pub struct Exit {
     pub code: Option<i32>,
     pub signal: Option<i32>,
-    /// Its timeout was over before it ended.
+    /// The process exceeded its timeout.
     pub timed_out: bool,
-    /// It was told to stop before it ended.
+    /// The process was cancelled.
     pub cancelled: bool,
-    /// The lease was over for so long that the whole tree was killed.
+    /// The lease had been expired for so long that the whole process tree was killed.
     pub fenced: bool,
-    /// The kernel killed processes meanwhile for want of memory, of which there may be so
-    /// much, MiB; 0: as much as there is.
+    /// Set if the OOM killer killed a process while the command ran. The value is the memory limit
+    /// in MiB, or 0 if there is none.
     #[serde(default)]
     pub out_of_memory_mib: Option<u64>,
-    /// A process could not be started, because there were as many as there may be.
+    /// Set if a fork failed because of the process limit. The value is that limit.
     pub out_of_processes: Option<u64>,
 }
 
 impl Exit {
-    /// Exit code 0, by its own will.
+    /// Whether the process exited with code 0 without being timed out, cancelled or fenced.
     pub fn succeeded(&self) -> bool {
         self.code == Some(0) && !self.timed_out && !self.cancelled && !self.fenced
     }
 }
 
-/// Which of its two streams a process wrote to.
+/// Standard output or standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stream {
     Out,
     Err,
 }
 
-/// How often a stream is read before the supervisor turns to something else, at most.
+/// Maximum number of consecutive reads from one stream before the supervisor handles other events.
 pub(crate) const OUTPUT_READS_MAX: usize = 3;
 
-/// Takes a process's output. None of the calls may block for long: the supervisor waits.
+/// Receives a process's output. The methods must return quickly, because they hold up the
+/// supervisor.
 pub trait OutputSink: Send {
-    /// Takes the next bytes of one stream.
+    /// Receives the next bytes of one stream.
     fn write(&mut self, stream: Stream, bytes: &[u8]);
 
-    /// All that was written by one moment has come. What one stream said of it may have been
-    /// written before or after what the other one said.
+    /// Marks a point at which all earlier output of both streams has been delivered. The order
+    /// between the two streams is unknown between such points.
     fn flush(&mut self) {}
 
-    /// A line that is still open has waited for its end for long enough to be shown.
+    /// Called when an unterminated line has been pending long enough to be displayed.
     fn show_open_lines(&mut self) {}
 }
 
-/// Both streams in one, as the bytes come.
+/// Collects both streams into one buffer, in order of arrival.
 impl OutputSink for Vec<u8> {
     fn write(&mut self, _: Stream, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
 }
 
-/// Why a process could not be run, or its end not be told.
+/// Why a process could not be started, or its exit status could not be obtained.
 #[derive(Debug, thiserror::Error)]
 pub enum SupervisorError {
     #[error("cannot start the supervisor process `{program}`")]

@@ -18,13 +18,14 @@ use steading_cas::tree::Eyes;
 
 use crate::workspace::Workspace;
 
-/// Most links on the way, as for the kernel.
+/// Maximum number of symlinks to follow in one path. The kernel has the same limit.
 const LINKS_MAX: u32 = 40;
 
 const READ: OFlag = OFlag::O_RDONLY.union(OFlag::O_NOCTTY).union(OFlag::O_CLOEXEC);
 
-/// Opens the file or folder that stands at a path of this machine, links followed; none where
-/// neither does. Only what the job sees and, if it has a user of its own, what that one may read.
+/// Opens the file or directory at the host path `path`, following symlinks. Returns `None` if there
+/// is neither. The target must be visible to the job, and readable by the job's user if the job has
+/// a dedicated user.
 pub(crate) fn open_for(workspace: &Workspace, path: &Path) -> io::Result<Option<OwnedFd>> {
     match find(workspace, path).and_then(|found| read(&found)) {
         Ok(opened) => Ok(opened),
@@ -33,14 +34,15 @@ pub(crate) fn open_for(workspace: &Workspace, path: &Path) -> io::Result<Option<
     }
 }
 
-/// The same, but only within the job's own folders, to which a link may lead by the names that steps have for them.
+/// Like `open_for`, but returns `None` unless the target is inside the job's directories. Symlinks
+/// may refer to those directories by the paths that steps see.
 pub(crate) fn open_own(workspace: &Workspace, path: &Path) -> io::Result<Option<File>> {
     let Some(opened) = open_for(workspace, path)? else { return Ok(None) };
     let place = std::fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))?;
     Ok(place.starts_with(workspace.root().canonicalize()?).then(|| opened.into()))
 }
 
-/// As the job's steps see the machine.
+/// Applies the permissions and the mount view of the job's steps.
 impl Eyes for Workspace {
     fn may_read(&self, about: &FileStat) -> bool {
         let is_folder = about.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFDIR.bits();
@@ -56,7 +58,8 @@ impl Eyes for Workspace {
     }
 }
 
-/// Opens what was found, unless that alone would do something: devices, terminals above all.
+/// Reopens `found` for reading if it is a regular file or a directory. Merely opening a device,
+/// such as a terminal, can have side effects.
 fn read(found: &OwnedFd) -> Result<Option<OwnedFd>, Errno> {
     let kind = fstat(found)?.st_mode & SFlag::S_IFMT.bits();
     if ![SFlag::S_IFREG.bits(), SFlag::S_IFDIR.bits()].contains(&kind) {
@@ -65,11 +68,12 @@ fn read(found: &OwnedFd) -> Result<Option<OwnedFd>, Errno> {
     open(format!("/proc/self/fd/{}", found.as_raw_fd()).as_str(), READ, Mode::empty()).map(Some)
 }
 
-/// Goes the way by itself: the kernel would ask what the agent may, and go where the agent sees
-/// links lead.
+/// Resolves `path` one component at a time. The kernel would check the agent's permissions and
+/// resolve symlinks in the agent's view, not the job's.
 fn find(workspace: &Workspace, path: &Path) -> Result<OwnedFd, Errno> {
     let step = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    // The job has its folders, whoever may pass through those above them.
+    // Start at the job's root if possible. The job can access its own directories regardless of the
+    // permissions of their ancestors.
     let begin = |path: &Path| match path.strip_prefix(workspace.root()) {
         Ok(inside) => Ok((open(workspace.root(), step, Mode::empty())?, inside.to_owned())),
         Err(_) => open("/", step, Mode::empty()).map(|root| (root, path.to_owned())),
@@ -120,7 +124,7 @@ fn names(path: &Path) -> impl Iterator<Item = &OsStr> {
     })
 }
 
-/// Whether the user may do so: 1 to pass through a folder, 4 to read.
+/// Whether the file's mode grants the bits `right` to the user: 1 for search, 4 for read.
 fn has(about: &FileStat, (user, group): (u32, u32), right: u32) -> bool {
     let whose = match () {
         () if about.st_uid == user => 6,

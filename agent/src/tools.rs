@@ -1,4 +1,4 @@
-//! A job's cache proxy for build tools (`steading_cas::door`).
+//! A job's cache proxy for build tools, and the isolation of its sccache server.
 //!
 //! The proxy starts at the first step that appears to use it, and ends with the job. Each job has
 //! its own proxy, port and token, so the parts of the cache that the job may write are fixed when
@@ -8,7 +8,7 @@
 //!
 //! The forge token is an exception. Every job receives it, and most setup actions take it as a
 //! default input, so that rule would keep the cache empty. The token counts only where a step is
-//! given it (see [`JobDoor::stop_writes_for`] and [`JobDoor::pause_writes_for`]).
+//! given it (see [`JobCacheProxy::stop_writes_for`] and [`JobCacheProxy::pause_writes_for`]).
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -27,23 +27,24 @@ use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-/// A step that says one of these has use for a door.
+/// A step that contains one of these strings starts the cache proxy.
 const WORDS: [&str; 3] = ["ccache", "STEADING_CACHE_", "stead door"];
 
-/// What the tools of one job may put, bytes: as much as `actions/cache` keeps.
+/// Maximum amount that one job's tools may upload, in bytes. This matches the size limit of
+/// `actions/cache`.
 const SENT_BYTES_MAX: u64 = 10 << 30;
 
-/// Where sccache finds its server. The socket counts before the port.
+/// The variables that locate the sccache server. The socket takes precedence over the port.
 const SERVER_SOCKET: &str = "SCCACHE_SERVER_UDS";
 const SERVER_PORT: &str = "SCCACHE_SERVER_PORT";
 
-/// Longest path of a Unix socket.
+/// Maximum length of a Unix socket path.
 const SOCKET_BYTES_MAX: usize = 107;
 
-/// How long a job's end waits for what its tools put.
+/// How long the end of a job waits for the tools' uploads to finish.
 const DRAIN_MAX: Duration = Duration::from_secs(300);
 
-/// The door of one job, open or not.
+/// The cache proxy of one job. It starts listening on first use.
 #[derive(Debug)]
 pub struct JobDoor {
     blobs: Blobs,
@@ -68,7 +69,8 @@ pub(crate) struct Open {
 }
 
 impl JobDoor {
-    /// `scope`: the REAPI instance name below which the job's tools have theirs.
+    /// Creates a proxy that is not listening yet. `scope` is the prefix of the REAPI instance names
+    /// that the job's tools use.
     pub(crate) fn new(
         blobs: Blobs,
         actions: Actions,
@@ -98,7 +100,9 @@ impl JobDoor {
         texts.any(|text| text.as_ref().contains(token)).then(|| Arc::clone(&self.pauses))
     }
 
-    /// Whether it is closed, and a step that says these things in this workspace wants it open.
+    /// Whether the proxy should be started for a step. `said` holds the step's texts, and the
+    /// workspace is checked for the tools' configuration files. Returns false if the proxy is
+    /// already running.
     pub(crate) fn is_wanted<'a>(
         &self,
         mut said: impl Iterator<Item = &'a str>,
@@ -114,7 +118,8 @@ impl JobDoor {
                 || workspace().is_some_and(has_sign))
     }
 
-    /// Opens it, once. `prepare` hears of it before any step can.
+    /// Starts the proxy unless it is running. `prepare` is called with its address and token before
+    /// any step can use it.
     pub(crate) async fn open<F: Future<Output = io::Result<()>>>(
         &self,
         prepare: impl FnOnce(SocketAddr, String) -> F,
@@ -141,11 +146,13 @@ impl JobDoor {
         self.open.get_or_try_init(|| open).await
     }
 
-    /// Tells a step where it is, and those tools that nobody has told of another cache. Whether it is open.
+    /// Adds the proxy's variables to a step's environment. Tools that are already configured for
+    /// another cache are left alone. Returns false if the proxy is not running.
     pub(crate) fn tell(&self, env: &mut BTreeMap<String, String>) -> bool {
         let Some(open) = self.open.get() else { return false };
         for tool in TOOLS.iter().filter(|tool| !tool.told_by.is_empty()) {
-            // A secret that is not there leaves an empty one.
+            // Treat an empty variable as unset, because a missing secret evaluates to an empty
+            // string.
             if !env.iter().any(|(name, it)| tool.is_told_by(name) && !it.is_empty()) {
                 env.extend(tool.variables(open.address, &open.token));
             }
@@ -154,7 +161,8 @@ impl JobDoor {
         true
     }
 
-    /// Waits until the farm has what tools put. A line for the job's log, where they used it.
+    /// Waits for the tools' uploads to reach the farm. Returns a summary line for the job's log if
+    /// the cache was used.
     pub(crate) async fn finish(&self) -> Option<String> {
         let Open { door, .. } = self.open.get()?;
         let is_late = tokio::time::timeout(DRAIN_MAX, door.drained()).await.is_err();
@@ -183,10 +191,14 @@ impl Open {
     }
 }
 
-/// Gives a job a server of sccache of its own, with a door or without: a Makefile may be all that names it. Else all jobs of a
-/// machine find the server of the first, which compiles that one's files in the place of theirs.
+/// Gives the job its own sccache server.
+///
+/// Otherwise all jobs on a machine would connect to the first job's server, which would compile
+/// that job's files instead of theirs. This applies even without a cache proxy, because sccache may
+/// be mentioned only in a Makefile.
 pub(crate) fn own_server(environment: &mut BTreeMap<String, String>, temp: &Path) {
-    // The port is for where the socket's path is too long, and for releases that know none.
+    // The port is a fallback for overlong socket paths and for sccache versions without socket
+    // support.
     let free = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
     let port = free.ok().map(|it| it.port());
     let socket =
@@ -197,7 +209,8 @@ pub(crate) fn own_server(environment: &mut BTreeMap<String, String>, temp: &Path
     environment.extend(port.map(|it| (SERVER_PORT.to_owned(), it.to_string())));
 }
 
-/// The same for a step. One in a container may have the machine's network; one that names a port means it.
+/// Applies the job's sccache server settings to a step. A step in a container needs them too,
+/// because it may share the host's network. A port that the step sets explicitly takes precedence.
 pub(crate) fn own_server_of_step(
     env: &mut BTreeMap<String, String>,
     of_job: &BTreeMap<String, String>,

@@ -1,5 +1,5 @@
-//! Ranges of user ids for jobs, of which no two agents of a machine use the same: jobs of
-//! two agents under one uid could signal and read each other.
+//! Allocates ranges of user IDs for jobs. Agents on one machine never share a range, because jobs
+//! with the same UID could signal each other and read each other's files.
 
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -10,41 +10,42 @@ use steading_base::try_lock;
 
 use crate::sandbox::{OUTER_ABOVE_JOB, OUTER_ID};
 
-/// Where the locks are that all agents of a machine see. Root's alone.
+/// The directory with the lock files that all agents on a machine share. Only root can access it.
 pub const LOCKS: &str = "/run/steading-uids";
 
-/// First user id that is taken by itself: above what `useradd` hands out.
+/// The first UID for automatic allocation. It is above the range that `useradd` uses.
 const FIRST: u32 = 70_000;
 
-/// The same in a user namespace that lacks those, as a pod's with its 65,536: up to the range of [`OUTER_ID`].
+/// The first UID in a small user namespace, such as a pod's with 65,536 IDs. Allocation then ends
+/// below the range of [`OUTER_ID`].
 const FIRST_OF_FEW: u32 = 60_000;
 
-/// User ids that one lock stands for: more than an agent has slots.
+/// Number of UIDs per lock. This exceeds the number of slots of any agent.
 const RANGE: u32 = 1_000;
 
-/// Ranges that are tried.
+/// Number of ranges available for automatic allocation.
 const RANGES_MAX: u32 = 50;
 
-/// How many users there are in a job's own containers, as images expect: root, who is the job's user
-/// outside, and so many others but one.
+/// Number of UIDs in a job's private container engine, as images expect. This includes root, which
+/// maps to the job's user.
 pub(crate) const SUBORDINATES: u32 = 1 << 16;
 
-/// First of these others: above what `useradd` hands out for the same, and all of them below what
-/// some programs take for negative.
+/// The first subordinate UID. It is above the subordinate ranges that `useradd` assigns, and low
+/// enough that all IDs fit into a signed 32-bit integer.
 const SUBORDINATES_FIRST: u32 = 600_100_000;
 
-/// Slots of an agent that have some.
+/// Number of slots per agent that have subordinate UIDs.
 pub(crate) const SUBORDINATE_SLOTS: u32 = 470;
 
-/// How many ids from `base` on belong to an agent that took `count` of them: locks are for whole
-/// ranges.
+/// Returns how many UIDs from `base` on belong to an agent that requested `count`. Locks cover
+/// whole ranges, so this can exceed `count`.
 pub(crate) const fn held(base: u32, count: u32) -> u32 {
     let last = base.saturating_add(count.saturating_sub(1)).saturating_add(OUTER_ABOVE_JOB);
     (last / RANGE * RANGE).saturating_add(RANGE).saturating_sub(base)
 }
 
-/// The first of the others in containers of a job that runs as `user`. No two jobs of a machine share
-/// one, where their agents chose their ranges themselves.
+/// Returns the first subordinate UID for the containers of a job that runs as `user`. Jobs on one
+/// machine get disjoint IDs if their agents' ranges were allocated automatically.
 pub(crate) const fn subordinate(user: u32) -> Option<u32> {
     let range = (user / RANGE + RANGES_MAX - FIRST / RANGE % RANGES_MAX) % RANGES_MAX;
     let slot = user % RANGE;
@@ -54,7 +55,7 @@ pub(crate) const fn subordinate(user: u32) -> Option<u32> {
     Some(SUBORDINATES_FIRST + (range * SUBORDINATE_SLOTS + slot) * SUBORDINATES)
 }
 
-/// The user of the job to which this one belongs: itself, unless it is of a container.
+/// Maps a subordinate UID back to its job's UID. Any other UID is returned unchanged.
 pub(crate) const fn of_job(user: u32) -> u32 {
     let Some(above) = user.checked_sub(SUBORDINATES_FIRST) else { return user };
     let place = above / SUBORDINATES;
@@ -62,7 +63,7 @@ pub(crate) const fn of_job(user: u32) -> u32 {
     if range < RANGES_MAX { FIRST + range * RANGE + slot } else { user }
 }
 
-/// A range that this process holds.
+/// A range of UIDs that this process has locked.
 #[derive(Debug)]
 pub struct Uids {
     base: u32,
@@ -70,11 +71,11 @@ pub struct Uids {
 }
 
 impl Uids {
-    /// A range with `count` ids from `base` on; without one, the first that is free.
+    /// Locks `count` UIDs starting at `base`, or the first free range if `base` is `None`.
     ///
     /// # Errors
     ///
-    /// Another agent has it, or the locks in `dir` cannot be used.
+    /// Another agent holds the range, or the lock files in `dir` cannot be used.
     pub fn take(dir: &Path, base: Option<u32>, count: u32) -> anyhow::Result<Self> {
         DirBuilder::new()
             .recursive(true)
@@ -82,9 +83,10 @@ impl Uids {
             .create(dir)
             .with_context(|| format!("cannot create `{}`", dir.display()))?;
         if let Some(base) = base {
-            // Each job's sandboxes have a user of their own, too.
+            // Include the additional UID that each job's sandboxes use.
             let last = base.saturating_add(count.saturating_sub(1)).saturating_add(OUTER_ABOVE_JOB);
-            // An agent holds them whole, and kills at its start what runs as any of their users.
+            // Check whole ranges, because an agent kills all processes of its ranges' users at
+            // startup.
             let ranges = base / RANGE..=last / RANGE;
             anyhow::ensure!(
                 !ranges.contains(&(OUTER_ID / RANGE)),
@@ -111,13 +113,14 @@ impl Uids {
         )
     }
 
-    /// The first of the ids.
+    /// Returns the first UID of the range.
     pub const fn base(&self) -> u32 {
         self.base
     }
 }
 
-/// The ranges to choose from, by the lines `FIRST OUTSIDE COUNT` that say which users there are.
+/// Returns the range numbers to allocate from. `uid_map` holds the user namespace's
+/// `FIRST OUTSIDE COUNT` lines.
 fn ranges(uid_map: &str) -> std::ops::Range<u32> {
     let has_many = |line: &str| {
         let numbers: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
@@ -130,7 +133,7 @@ fn ranges(uid_map: &str) -> std::ops::Range<u32> {
     }
 }
 
-/// None: another one holds it.
+/// Locks a range. Returns `None` if another agent holds it.
 fn lock(dir: &Path, range: u32) -> anyhow::Result<Option<File>> {
     let path = dir.join((range * RANGE).to_string());
     try_lock(&path, 0o600).with_context(|| format!("cannot lock `{}`", path.display()))
@@ -168,7 +171,7 @@ mod tests {
         let first = Uids::take(dir.path(), None, 8).unwrap();
         let second = Uids::take(dir.path(), None, 8).unwrap();
         assert_eq!((first.base(), second.base()), (70_000, 71_000));
-        // A range may reach into the next one.
+        // The requested IDs extend into a locked range.
         let refused = Uids::take(dir.path(), Some(69_995), 8).unwrap_err();
         assert!(refused.to_string().contains("another agent"), "{refused}");
         assert_eq!(Uids::take(dir.path(), Some(61_000), 8).unwrap().base(), 61_000);

@@ -8,12 +8,13 @@
 //! - A job with its own home directory sees the same paths on every machine, because caches
 //!   identify files by path. A program that searches parent directories also finds no other user's
 //!   files there. A job that uses a program such as `sudo` or `docker` sees the machine's real
-//!   paths instead (`session/sight.rs`).
+//!   paths instead (see `ViewSupport::choose_view`).
 //! - Creating the mounts costs more than a short job, so on a developer's machine the next job
 //!   reuses them. For reuse, the mounts must be at most ten seconds old, and neither the mount
 //!   tables nor the root directories of the job and the machine may have changed. Jobs with
 //!   separate users always get new mounts.
-//! - `stead run` creates the first job's mounts while the run is planned (`Supervisor::rehearse`).
+//! - `stead run` creates the first job's mounts while the run is planned
+//!   (`Supervisor::prepare_view`).
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, DirEntry, File, Permissions};
@@ -35,104 +36,108 @@ use steading_base::in_one_line;
 
 use crate::sandbox::{SandboxError, USER, map_user, mounts};
 
-/// Deepest place that may be missing on the machine.
+/// Maximum depth of a mount point that does not exist on the machine.
 const DEPTH_MAX: usize = 8;
 
-/// Most folders that are made for a job's root alone.
+/// Maximum number of directories in a job's private root file system.
 const OWN_MAX: usize = 256;
 
-/// Where a machine lists its users, and its groups.
+/// The machine's user and group databases.
 const USERS: &str = "/etc/passwd";
 const GROUPS: &str = "/etc/group";
 
 const NONE: Option<&str> = None;
 
-/// Folders that a job's processes see elsewhere than they are.
+/// The mounts that distinguish a job's view from the machine's file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The job's folder, seen at its own place as well, whatever is shown above it.
+    /// The job's directory. It stays visible at its real path even if a mount covers one of its
+    /// ancestors.
     pub job: PathBuf,
-    /// Where a folder or a socket is, and where the job sees it. The machine may lack the place: it is
-    /// made for the job alone.
+    /// Bind mounts of directories or sockets, as pairs of source and target. A target that the
+    /// machine lacks is created in the job's view only.
     pub folders: Vec<(PathBuf, PathBuf)>,
-    /// Shared memory, semaphores and message queues are the job's own, and it sees no processes of
-    /// other users.
+    /// Whether the job gets private shared memory, semaphores and message queues, and cannot see
+    /// other users' processes.
     pub memory: bool,
-    /// Where the job's user is at home for programs that do not ask HOME, as ssh and Java.
+    /// The home directory to put in `/etc/passwd`, for programs that ignore `HOME`, such as ssh and
+    /// Java.
     #[serde(default)]
     pub home: Option<Home>,
 }
 
-/// The home of a user; of the supervisor's own, where none is said.
+/// A user's home directory. Without `user`, it applies to the supervisor's user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     pub path: PathBuf,
     pub user: Option<(u32, u32)>,
 }
 
-/// The namespaces of a supervisor, which is in its job's while that has processes.
+/// Manages a supervisor's namespaces. The supervisor stays in the job's namespaces while the job
+/// has processes.
 #[derive(Debug, Default)]
 pub(crate) struct Namespaces {
     wanted: Option<View>,
-    /// What the supervisor came from.
+    /// The supervisor's original namespaces.
     machine: Option<Doors>,
     job: Option<Doors>,
-    /// What the job's looked like when they were made.
+    /// The state of the job's namespaces when they were created.
     made: Option<Made>,
-    /// Those of the job before, as nobody has changed them.
+    /// The previous job's namespaces, kept for reuse because they are unchanged.
     kept: Option<(Doors, Made)>,
 }
 
-/// How long namespaces are used again, where neither they nor the machine changed.
+/// Maximum age of namespaces that are reused.
 const KEPT_MAX: Duration = Duration::from_secs(10);
 
-/// Of namespaces that were made, what a job may change: one in them, or one that sees the machine.
+/// A record of the state that a job could change, inside the namespaces or on the machine. It
+/// decides whether the namespaces can be reused.
 #[derive(Debug)]
 struct Made {
     at: Instant,
     view: View,
-    /// The folders that are shown, by their numbers.
+    /// The device and inode numbers of the mount sources.
     shown: Vec<(u64, u64)>,
     mounts: mounts::Changes,
-    /// The machine's, from before they were copied.
+    /// Watches the machine's mount table, from before it was copied.
     mounts_outside: mounts::Changes,
-    /// See [`View::above`].
+    /// See [`View::ancestor_stamps`].
     above: Vec<Changed>,
-    /// Folders that are nowhere else, and when somebody last made something there.
+    /// The directories of the private root file system, with their change stamps.
     own: Option<Vec<Changed>>,
-    /// When the list of users was last written to, which may be the job's own.
+    /// The change time of `/etc/passwd`, which may be the job's own copy.
     users: (i64, i64),
 }
 
-/// A folder, and its [`stamp`].
+/// A directory and its [`stamp`].
 type Changed = (PathBuf, (i64, i64, u64));
 
-/// When something was last made or removed in a folder. That clock may be coarse; the size of a folder
-/// in memory counts its names.
+/// Returns a directory's change time and size. The size is included because timestamps can be
+/// coarse, and the size of a tmpfs directory reflects its number of entries.
 fn stamp(about: &fs::Metadata) -> (i64, i64, u64) {
     (about.ctime(), about.ctime_nsec(), about.size())
 }
 
-/// A way into namespaces.
+/// Open file descriptors for a mount namespace and an IPC namespace.
 #[derive(Debug)]
 struct Doors {
     mounts: File,
     memory: File,
-    /// Which one that is.
+    /// The inode number that identifies the IPC namespace.
     memory_number: u64,
 }
 
 impl Namespaces {
-    /// What the next job shall see, if not the machine as it is.
+    /// Sets the view for the next job.
     pub(crate) fn want(&mut self, view: View) {
         self.wanted = Some(view);
     }
 
-    /// Makes what the job shall see, unless it is there.
+    /// Enters the job's view, creating its namespaces if necessary.
     ///
     /// # Errors
     ///
-    /// The kernel's. This process is of no more use then: it may be anywhere in between.
+    /// A system call failed. The process is then in an unknown state and must exit.
     pub(crate) fn enter(&mut self) -> io::Result<()> {
         let Some(view) = self.wanted.as_ref().filter(|_| self.job.is_none()) else {
             return Ok(());
@@ -141,7 +146,7 @@ impl Namespaces {
             Some(machine) => machine,
             None => {
                 if !geteuid().is_root() {
-                    // Own ids stay what they are, and groups are kept.
+                    // Map the user and group to themselves. Supplementary groups are kept.
                     let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
                     unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
                     map_user(uid, uid, gid, gid).map_err(told)?;
@@ -156,7 +161,7 @@ impl Namespaces {
             && made.shown == shown
             && made.above == above
             && !made.mounts_outside.were_any()
-            // A mount goes with the folder that it is on, whoever removes that.
+            // A mount disappears if any process deletes its mount point.
             && !made.mounts.were_any()
         {
             doors.pass(machine)?;
@@ -168,7 +173,8 @@ impl Namespaces {
         unshare(CloneFlags::CLONE_NEWNS | memory)?;
         let has_root = view.make()?;
         self.job = Some(Doors::open()?);
-        // Other users' jobs share nothing that could be written to.
+        // Never reuse the namespaces of a job with a dedicated user, because such jobs must share
+        // nothing writable.
         if !view.memory {
             let own = has_root.then(changes).transpose()?;
             let (at, view, mounts) = (Instant::now(), view.clone(), mounts::Changes::hear()?);
@@ -178,18 +184,18 @@ impl Namespaces {
         Ok(())
     }
 
-    /// Lets go of those that nobody will use any more, for they keep disks in use that the machine has
-    /// unmounted. Says how long others may stay.
+    /// Releases expired namespaces, which would keep unmounted disks busy. Returns the remaining
+    /// lifetime of the kept namespaces, if any.
     pub(crate) fn keep_new(&mut self) -> Option<Duration> {
         self.kept.take_if(|(_, made)| made.at.elapsed() >= KEPT_MAX);
         self.kept.as_ref().map(|(_, made)| KEPT_MAX.saturating_sub(made.at.elapsed()))
     }
 
-    /// Does something where the machine is seen as it is.
+    /// Runs `act` in the machine's namespaces.
     ///
     /// # Errors
     ///
-    /// As [`Self::enter`].
+    /// See [`Self::enter`].
     pub(crate) fn outside<T>(&self, act: impl FnOnce() -> T) -> io::Result<T> {
         let (Some(machine), Some(job)) = (&self.machine, &self.job) else { return Ok(act()) };
         machine.pass(job)?;
@@ -198,15 +204,15 @@ impl Namespaces {
         Ok(done)
     }
 
-    /// The job is over.
+    /// Returns to the machine's namespaces at the end of a job.
     ///
     /// # Errors
     ///
-    /// As [`Self::enter`].
+    /// See [`Self::enter`].
     pub(crate) fn leave(&mut self) -> io::Result<()> {
         self.wanted = None;
         let (Some(machine), Some(job)) = (&self.machine, self.job.take()) else { return Ok(()) };
-        // While this process is still there.
+        // Check for changes while this process is still inside the namespaces.
         let made = self.made.take().filter(Made::is_as_it_was);
         machine.pass(&job)?;
         self.kept = made.map(|made| (job, made));
@@ -214,8 +220,8 @@ impl Namespaces {
     }
 }
 
-/// Goes in and comes back, to find out whether that can be done here. Must be the only thread
-/// of its process.
+/// Enters and leaves the JSON-encoded `view`, to test whether this machine supports it. The process
+/// must be single-threaded.
 pub(crate) fn attempt(view: &str) -> ExitCode {
     let root = || fs::metadata("/").map(|meta| (meta.dev(), meta.ino()));
     let there_and_back = || {
@@ -224,7 +230,7 @@ pub(crate) fn attempt(view: &str) -> ExitCode {
         namespaces.want(serde_json::from_str(view)?);
         namespaces.enter()?;
         namespaces.leave()?;
-        // Whoever was locked into a part of the machine comes back to all of it.
+        // Leaving the namespace escapes a chroot, so views cannot be used in one.
         if root()? == before {
             Ok(())
         } else {
@@ -241,7 +247,7 @@ pub(crate) fn attempt(view: &str) -> ExitCode {
 }
 
 impl Made {
-    /// Whether nobody mounted anything there, or made something in its root.
+    /// Whether the mounts, the user database and the private root directories are unchanged.
     fn is_as_it_was(&self) -> bool {
         !self.mounts.were_any()
             && users_changed() == self.users
@@ -255,7 +261,7 @@ fn users_changed() -> (i64, i64) {
     fs::metadata(USERS).map_or((0, 0), |about| (about.ctime(), about.ctime_nsec()))
 }
 
-/// The folders of this root's own file system.
+/// Returns the directories of the private root file system, with their change stamps.
 fn changes() -> io::Result<Vec<Changed>> {
     let (mut all, device) = (Vec::new(), fs::metadata("/")?.dev());
     let mut ahead = vec![PathBuf::from("/")];
@@ -282,10 +288,10 @@ impl Doors {
         Ok(Self { mounts: open("mnt")?, memory_number: memory.metadata()?.ino(), memory })
     }
 
-    /// `from`: where this process is.
+    /// Switches this process from the namespaces `from` into these namespaces.
     fn pass(&self, from: &Self) -> io::Result<()> {
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)?;
-        // One that it is in already needs rights as well, which a user may not have.
+        // Skip a redundant `setns`, which needs privileges that the user may lack.
         if self.memory_number != from.memory_number {
             setns(&self.memory, CloneFlags::CLONE_NEWIPC)?;
         }
@@ -294,27 +300,29 @@ impl Doors {
 }
 
 impl View {
-    /// The folders that it shows, by their numbers.
+    /// Returns the device and inode numbers of the mount sources.
     fn sources(&self) -> io::Result<Vec<(u64, u64)>> {
         let all = self.folders.iter().map(|(folder, _)| folder).chain([&self.job]);
         all.map(|folder| fs::metadata(folder).map(|it| (it.dev(), it.ino()))).collect()
     }
 
-    /// The machine's folders above its places, of whose names the job may get a copy.
+    /// Returns the change stamps of the mount targets' ancestors on the machine. The job's root may
+    /// hold a copy of their entries.
     fn above(&self) -> Vec<Changed> {
         let all = self.folders.iter().flat_map(|(_, at)| at.ancestors().skip(1));
         let changed = |at: &Path| Some((at.to_owned(), stamp(&fs::metadata(at).ok()?)));
         BTreeSet::from_iter(all).into_iter().filter_map(changed).collect()
     }
 
-    /// In mount and IPC namespaces that are new. Returns whether their root is new as well.
+    /// Creates the mounts in newly unshared mount and IPC namespaces. Returns true if the root file
+    /// system was replaced.
     fn make(&self) -> io::Result<bool> {
         mounts::private().map_err(told)?;
         let missing: Vec<&Path> =
             self.folders.iter().map(|(_, at)| at.as_path()).filter(|at| !at.exists()).collect();
-        // Found by the open folders, whatever is shown above them.
+        // Open the sources first, because later mounts may hide their paths.
         let open = |(folder, _): &(PathBuf, PathBuf)| {
-            // A socket cannot be read.
+            // Use `O_PATH`, because a socket cannot be opened for reading.
             File::options().read(true).custom_flags(OFlag::O_PATH.bits()).open(folder)
         };
         let opened: Vec<File> = self.folders.iter().map(open).collect::<io::Result<_>>()?;
@@ -326,13 +334,15 @@ impl View {
             let root = self.job.join("r");
             DirBuilder::new().recursive(true).mode(0o755).create(&root)?;
             mounts::tmpfs(&root, "mode=0755").map_err(told)?;
-            // It lies in folders that it shows. Copied with these, the whole machine would be
-            // below the job's `/tmp` or the project, for `rm -rf` to find.
+            // The new root lies inside directories that are bind-mounted recursively. If it were
+            // copied with them, the whole machine would appear under the job's `/tmp` or workspace,
+            // within reach of `rm -rf`.
             mount(NONE, &root, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
             rebuild(Path::new("/"), &root, &missing, 0)?;
             root
         };
-        // A link in the new root may lead out of it, and the job would have the machine's folder.
+        // Resolve symlinked targets. A symlink could point out of the new root, and the job would
+        // then see the machine's directory.
         let real = |(_, at): &(PathBuf, PathBuf)| {
             (at.is_symlink() || at.is_file())
                 .then(|| at.canonicalize().ok())
@@ -357,8 +367,8 @@ impl View {
             if queues.is_dir() {
                 mount(Some("mqueue"), &queues, Some("mqueue"), MsFlags::empty(), NONE)?;
             }
-            // Nobody sees other users' processes, on whose command lines secrets stand. Linux
-            // before 5.8 would hide them from the whole machine, and does not know this word.
+            // Hide other users' processes, whose command lines may contain secrets. Linux before
+            // 5.8 would apply `hidepid` to the whole machine, but it rejects the value `invisible`.
             let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
             let (processes, hidden) = (below(&root, Path::new("/proc")), "hidepid=invisible");
             if let Err(error) = mount(Some("proc"), &processes, Some("proc"), flags, Some(hidden)) {
@@ -377,21 +387,22 @@ impl View {
         if missing.is_empty() {
             return Ok(false);
         }
-        // A sandbox shows parts of it.
+        // Make the root bindable again, because sandboxes mount parts of it.
         mount(NONE, &root, NONE, MsFlags::MS_PRIVATE, NONE)?;
         mounts::pivot(&root).map_err(told).map(|()| true)
     }
 }
 
 impl Home {
-    /// By a list of users of the job's own. Not for root, who may change the machine's.
+    /// Sets the home directory by mounting a private copy of `/etc/passwd`. This is skipped for
+    /// root, whose steps may want to edit the real file.
     fn tell(&self, job: &Path, root: &Path) -> io::Result<()> {
         let own = (geteuid().as_raw(), getegid().as_raw());
         let (id, group) = self.user.unwrap_or(own);
         if id == 0 {
             return Ok(());
         }
-        // The machine's list, with this line first in place of those of that number.
+        // Mounts a copy of `list` in which `lines` replaces the entries with ID `number`.
         let show = |list: &str, copy: &str, number: u32, mut lines: String| {
             let is_it = |line: &&str| line.split(':').nth(2) == Some(&number.to_string());
             for line in fs::read_to_string(list)?.lines().filter(|line| !is_it(line)) {
@@ -410,18 +421,19 @@ impl Home {
         show(USERS, "users", id, format!("{name}:x:{id}:{group}::{home}:{shell}\n"))?;
         match Group::from_gid(Gid::from_raw(group))? {
             Some(_) => Ok(()),
-            // For `chown $USER:$USER`.
+            // Add a group of the same name, so that `chown $USER:$USER` works.
             None => show(GROUPS, "groups", group, format!("{name}:x:{group}:\n")),
         }
     }
 }
 
-/// Shows in `new` what is in `old`, so that the places that are missing below it can be made.
+/// Mirrors the entries of `old` into `new`, so that the `missing` mount points can be created under
+/// it.
 fn rebuild(old: &Path, new: &Path, missing: &[&Path], depth: usize) -> io::Result<()> {
     for entry in fs::read_dir(old)? {
         let entry = entry?;
         match show_again(&entry, new, missing, depth) {
-            // It went meanwhile, as in `/run`.
+            // The entry was deleted in the meantime, which is common in `/run`.
             Err(_) if fs::symlink_metadata(entry.path()).is_err() => (),
             shown => shown?,
         }
@@ -445,7 +457,7 @@ fn show_again(entry: &DirEntry, new: &Path, missing: &[&Path], depth: usize) -> 
     if kind.is_dir() {
         DirBuilder::new().create(&target)?;
     } else {
-        // Sockets, too.
+        // An empty file also works as the mount point of a socket.
         File::create(&target)?;
     }
     bind(&path, &target)
@@ -459,9 +471,9 @@ fn bind(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Makes sure of a folder to show another one at, or of a file. Others pass through what is made on
-/// the way, and see nothing there; but for the constant places: GitHub's runner does not start below
-/// a folder that it may not list.
+/// Creates a mount point, as a directory or a file. New parent directories can be traversed but not
+/// listed. The exception is `/runner`, because GitHub's runner must be able to list all its
+/// ancestors.
 fn place(root: &Path, at: &Path, is_folder: bool) -> io::Result<PathBuf> {
     let target = below(root, at);
     let folder = if is_folder { Some(target.as_path()) } else { target.parent() };
@@ -473,7 +485,7 @@ fn place(root: &Path, at: &Path, is_folder: bool) -> io::Result<PathBuf> {
     Ok(target)
 }
 
-/// With its causes.
+/// Converts a sandbox error, including its causes, to an I/O error.
 fn told(error: SandboxError) -> io::Error {
     io::Error::other(in_one_line(&error))
 }

@@ -1,4 +1,5 @@
-//! The folders of one job. Made for it, and removed with all that it left.
+//! The directories of one job: the workspace, the temporary and home directories, the tool cache,
+//! and the files shared with the agent. They are prepared before the job and cleaned after it.
 
 mod cleared;
 mod contained;
@@ -29,58 +30,63 @@ pub(crate) use contained::HOME_OF_IMAGES;
 use crate::sandbox;
 use crate::view::{Home, View};
 
-/// What the run is about, among the files that a job shares with the agent.
+/// Name of the shared file that holds the run's event payload.
 pub(crate) const EVENT_FILE: &str = "event.json";
 
-/// Of the folders that steps may write to.
+/// Mode of the directories that steps may write to.
 const FOLDER_MODE: u32 = 0o755;
 
-/// The folders of one job. Steps may see them elsewhere than the agent does: [`Workspace::seen`]
-/// says how steps call them, [`Workspace::outside`] where the agent finds what a step calls so.
+/// The directories of one job.
+///
+/// Steps may see the directories at other paths than the agent does. [`Workspace::step_paths`]
+/// returns the steps' paths, and [`Workspace::host_path`] translates such a path for the agent.
 #[derive(Clone, Debug)]
 pub struct Workspace {
     root: PathBuf,
-    /// Whom everything but `root` and `c` belongs to; none: the agent's own user.
+    /// The owner of all directories except the root and the shared files. `None` means the agent's
+    /// user.
     user: Option<(u32, u32)>,
-    /// HOME is the job's own.
+    /// Whether the job has its own `HOME`.
     has_home: bool,
-    /// The steps run in a container.
+    /// Whether the steps run in a container.
     is_contained: bool,
     seen: Seen,
-    /// As in [`View::folders`].
+    /// The bind mounts, as in [`View::folders`].
     shown: Vec<(PathBuf, PathBuf)>,
-    /// How many steps have had files to write for their job.
+    /// Number of steps that have had command files. It makes each step's file names unique.
     steps: Arc<AtomicU32>,
-    /// How many scripts stay as they are, for what their steps left running.
+    /// Number of scripts preserved for processes that their steps left running.
     scripts: Arc<AtomicU32>,
-    /// Files of an earlier step that nobody has open, for the next one to have under its own names.
+    /// Command files of an earlier step that no process has open. The next step reuses them under
+    /// new names.
     spare: Arc<Mutex<Vec<String>>>,
-    /// Of all jobs that follow each other here.
+    /// Tracks which directories are known to be clean. Consecutive jobs in the slot share it.
     cleared: Arc<Cleared>,
-    /// Begins the names of files that another step may have at the same time.
+    /// A file name prefix that keeps the files of concurrent steps apart.
     mark: String,
 }
 
-/// How the steps of a job call its folders.
+/// The paths of a job's directories as its steps see them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// GITHUB_WORKSPACE.
+    /// `GITHUB_WORKSPACE`.
     pub workspace: PathBuf,
-    /// RUNNER_TEMP.
+    /// `RUNNER_TEMP`.
     pub temp: PathBuf,
-    /// HOME, where it is the job's own.
+    /// `HOME`, if the job has its own.
     pub home: PathBuf,
-    /// Where the files are that steps and agent share: scripts, the event, GITHUB_ENV.
+    /// The directory of files shared with the agent: scripts, the event payload, and command files
+    /// such as `GITHUB_ENV`.
     pub files: PathBuf,
-    /// RUNNER_TOOL_CACHE.
+    /// `RUNNER_TOOL_CACHE`.
     pub tools: PathBuf,
 }
 
-/// What becomes of the files that a job left, which may take long to remove.
+/// How to handle files that the previous job left behind. Deleting them can be slow.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Left {
     Goes,
-    /// If there are any, that is [`io::ErrorKind::WouldBlock`].
+    /// Fail with [`io::ErrorKind::WouldBlock`] if there are any such files.
     Stays,
 }
 
@@ -93,57 +99,59 @@ impl Left {
     }
 }
 
-/// Names of the folders in the job's own. The workspace is in one that is the steps' too, so that
-/// they can remove it and make it again.
+/// Subdirectories of the job's directory. The steps also own the workspace's parent, so that they
+/// can delete and recreate the workspace.
 const ABOVE: &str = "w";
 const NAME: &str = "w";
 const DIR: &str = "w/w";
 const TEMP: &str = "t";
 const HOME: &str = "h";
 const FILES: &str = "c";
-/// Of actions, which steps may change.
+/// Directory for downloaded actions, which steps may modify.
 const ACTIONS: &str = "_actions";
-/// Stays for the next job of the slot, where steps run as the agent's own user.
+/// The tool cache. It persists across the slot's jobs if steps run as the agent's user.
 const TOOLS: &str = "tools";
-/// Beyond so many versions of them, all go.
+/// The tool cache is emptied when it holds more than this many tool versions.
 const TOOLS_MAX: usize = 50;
-/// What a job with a home of its own has instead of the machine's, and where.
+/// The private temporary directories of a job with its own home, each with the machine's directory
+/// that it replaces.
 const PRIVATE: [(&str, &str); 2] = [("tmp", "/tmp"), ("vartmp", "/var/tmp")];
 
 const PROGRAMS: [&str; 2] = [".local/bin", ".cargo/bin"];
 
-/// The constant places, the same in every job on every machine.
+/// The constant paths, which are the same for every job on every machine.
 const SEEN_DIR: &str = sandbox::WORKSPACE;
-/// A mount itself cannot be removed, what is in it can.
+/// The workspace's parent is the mount point, because a mount point cannot be deleted.
 pub(crate) const SEEN_ABOVE: &str = "/runner/work";
 pub(crate) const SEEN_TEMP: &str = "/runner/temp";
 const SEEN_HOME: &str = sandbox::HOME;
 const SEEN_FILES: &str = "/runner/files";
 pub(crate) const SEEN_TOOLS: &str = "/runner/tools";
 
-/// How the names of those shared files begin that hold a checkout's token.
+/// Name prefix of the shared files that hold a checkout's token.
 pub(crate) const TOKEN_FILES: &str = "git-credentials-";
 
 impl Workspace {
-    /// Makes the folders under `root`, and removes what an earlier job left in them.
+    /// Creates the job's directories under `root`, and deletes anything that an earlier job left in
+    /// them.
     ///
-    /// Where steps run as the agent's own user, folders are used again: ext4 looks for an
-    /// inode that was not freed within seconds, so a fresh set for each of many short jobs
-    /// costs more than the jobs. A user of its own gets everything fresh: an earlier job may
-    /// have passed an open folder on to somebody else, or put rights on it that its mode does
-    /// not show.
+    /// If steps run as the agent's user, the directories are reused. On ext4, inode allocation
+    /// skips recently freed inodes, so recreating the directories would cost more than a short job.
+    /// A dedicated user always gets new directories, because an earlier job may have passed an open
+    /// descriptor to another process or added permissions that the mode does not show.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// A file system operation failed.
     pub fn create(root: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
-        // Also over the folders themselves: what is in it is not the job's.
+        // Unmount everything under `root` first, because mounted files do not belong to the job.
         steading_cas::detach_below(&root)?;
         let workspace = Self::of(root, user);
         workspace.renew(Left::Goes).map(|()| workspace)
     }
 
-    /// The same behind a job that had these with mounts of its own: what it mounted is not here.
+    /// Like `create`, after a job that ran in its own mount namespace. Such a job leaves no mounts
+    /// to detach.
     pub(crate) fn create_again(&self, left: Left) -> io::Result<Self> {
         let (spare, cleared) = (Arc::clone(&self.spare), Arc::clone(&self.cleared));
         let workspace = Self { spare, cleared, ..Self::of(self.root.clone(), self.user) };
@@ -175,19 +183,19 @@ impl Workspace {
         }
     }
 
-    /// Removes what the job left; the folders stay for the next one.
+    /// Deletes the job's files, and keeps the directories for the next job.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// A file system operation failed.
     pub fn clear(&self) -> io::Result<()> {
         steading_cas::detach_below(&self.root)?;
         self.renew(Left::Goes)
     }
 
     fn renew(&self, left: Left) -> io::Result<()> {
-        // The user of the steps may pass through `root` and `c`, not change what is in
-        // them. Nobody else gets in, whatever the job opens up below.
+        // The steps' user can traverse the root and the shared directory, but not modify them.
+        // Other users cannot enter, whatever modes the job sets inside.
         let (mode, inner) = if self.user.is_some() { (0o710, 0o711) } else { (0o700, 0o700) };
         let files = self.root.join(FILES);
         let is_changed = |it: fs::Metadata| it.is_dir() && !self.is_ours(&files, &it, inner);
@@ -210,7 +218,7 @@ impl Workspace {
         if self.user.is_none() {
             let tools = &self.root.join(TOOLS);
             match fs::symlink_metadata(tools) {
-                // Somebody's own tools are not the agent's to remove.
+                // A symlink points to a user's own tools, which the agent must not delete.
                 Ok(meta) if meta.is_symlink() && tools.is_dir() => return Ok(()),
                 Ok(meta) if !meta.is_dir() => {
                     fs::remove_file(tools).and_then(|()| fs::create_dir(tools))?
@@ -230,15 +238,15 @@ impl Workspace {
         Ok(())
     }
 
-    /// Empties the folders. Only where no process has seen them since they were made: then they
-    /// are as good as new ones, and cost a hundredth.
+    /// Empties the directories without recreating them, which is about 100 times cheaper. This is
+    /// safe only if no job process has had access to them.
     pub(crate) fn empty(&self) -> io::Result<()> {
         self.forget_shared(Left::Goes)?;
         self.of_steps().try_for_each(|(folder, _, kept)| Dir::open_itself(&folder)?.clear_but(kept))
     }
 
-    /// The folders that are the job's alone and its steps may write to, each with its mode, and
-    /// with what may stay in it because it is the next one.
+    /// Lists the directories that steps may write to. Each comes with its mode and the name of the
+    /// subdirectory to keep when it is emptied.
     fn of_steps(&self) -> impl Iterator<Item = (PathBuf, u32, &str)> {
         let tools = self.user.map(|_| (TOOLS, ""));
         let own = [(ABOVE, NAME), (DIR, ""), (TEMP, ""), (HOME, "")].into_iter().chain(tools);
@@ -246,8 +254,10 @@ impl Workspace {
         own.chain(PRIVATE.iter().flat_map(|(folder, at)| self.private(folder, at)))
     }
 
-    /// What the job has instead of the machine's folder `at`. Where its own folders lie in that one, they
-    /// are mounted in this one: the way there stays, or the next job could not have the same mounts.
+    /// Lists the private directory that replaces the machine's directory `at`.
+    ///
+    /// If the job's directory lies under `at`, the path to its mount point is listed too. That path
+    /// must survive cleanup, so that the next job can reuse the mounts.
     fn private(&self, folder: &str, at: &str) -> Vec<(PathBuf, u32, &str)> {
         let way = self.root.strip_prefix(at).ok().and_then(Path::to_str);
         let way = way.filter(|_| self.user.is_none()).into_iter().flat_map(|way| way.split('/'));
@@ -259,13 +269,15 @@ impl Workspace {
         all
     }
 
-    /// The name in the job's own `/tmp` below which there is nothing but the way to its folders.
+    /// Returns the entry in the job's private `/tmp` that leads to the job's directory, provided
+    /// that the entry contains nothing else.
     pub(crate) fn way_in_tmp(&self) -> Option<&str> {
         let (folder, at) = PRIVATE[0];
         let way = self.root.strip_prefix(at).ok()?;
         let folders = way.ancestors().filter(|folder| *folder != Path::new(""));
         for (above, folder) in folders.map(|it| self.root.join(folder).join(it)).enumerate() {
-            // The last one is empty, and each other one has the next.
+            // The innermost directory must be empty, and every other one must have exactly one
+            // entry.
             if Dir::open_itself(&folder).ok()?.entries().ok()?.len() != above.min(1) {
                 return None;
             }
@@ -273,7 +285,8 @@ impl Workspace {
         way.iter().next()?.to_str()
     }
 
-    /// Makes the folder an empty one of the steps' user, but for what is `kept`.
+    /// Ensures that `path` is a directory of the steps' user that is empty except for the entry
+    /// `kept`.
     fn fresh(&self, path: &Path, mode: u32, kept: &str, left: Left) -> io::Result<()> {
         match if_there(fs::symlink_metadata(path))? {
             Some(meta) if self.cleared.has(path, &meta) => return Ok(()),
@@ -289,26 +302,26 @@ impl Workspace {
             None => (),
         }
         DirBuilder::new().mode(mode).create(path)?;
-        // Whatever the agent's umask is.
+        // Set the mode explicitly, because the agent's umask may have restricted it.
         fs::set_permissions(path, Permissions::from_mode(mode))?;
         self.own(path)
     }
 
-    /// Whether it is as it was made.
+    /// Whether the directory's owner, mode and attributes are unchanged, so that it can be reused.
     fn is_ours(&self, path: &Path, meta: &fs::Metadata, mode: u32) -> bool {
-        // A container's user may have had it.
+        // Check the owner, because the directory may have been given to a container's user.
         let is_same =
             is_own(meta.uid(), meta.gid()) && meta.is_dir() && meta.mode() & 0o7777 == mode;
         self.user.is_none() && is_same && !has_attributes(path) && !is_locked(path)
     }
 
-    /// The same folders, with places of their own in what steps see: the constant ones, if
-    /// `constant`; and where HOME is the job's own, `/tmp` and its like are, too.
+    /// Adds the mounts for the steps' view. With `constant`, the directories appear at the constant
+    /// paths. A job with its own `HOME` also gets a private `/tmp` and `/var/tmp`.
     #[must_use]
     pub fn placed(mut self, constant: bool) -> Self {
         let mut shown = Vec::new();
         if self.has_home {
-            // A person's own tools may be there.
+            // Do not hide a temporary directory that contains tools on the developer's `PATH`.
             let path =
                 self.user.is_none().then(|| env::var_os("PATH")).flatten().unwrap_or_default();
             let is_free = |at: &str| {
@@ -334,7 +347,8 @@ impl Workspace {
                 (&mut seen.files, SEEN_FILES),
                 (&mut seen.tools, SEEN_TOOLS),
             ];
-            // It must not hide the home of whoever runs the steps: their tools may be there.
+            // Do not mount over an existing home directory at that path, which may contain the
+            // user's tools.
             let hides = self.user.is_none() && Path::new(SEEN_HOME).exists();
             let home = (self.has_home && !hides).then_some((&mut seen.home, SEEN_HOME));
             shown.extend(places.into_iter().chain(home).map(|(folder, at)| {
@@ -346,37 +360,38 @@ impl Workspace {
         self
     }
 
-    /// What steps see besides the machine as it is, if anything.
+    /// Returns the steps' mount view, or `None` if they see the machine as it is.
     pub fn view(&self) -> Option<View> {
         let (job, folders, memory) = (self.root.clone(), self.shown.clone(), self.user.is_some());
         let home = self.has_home.then(|| Home { path: self.seen.home.clone(), user: self.user });
         (!folders.is_empty()).then_some(View { job, folders, memory, home })
     }
 
-    /// Where workspace, temp, home and tools are in a job's folder.
+    /// Returns the paths of the workspace, temporary, home and tool directories under `root`.
     pub(crate) fn places(root: &Path) -> [PathBuf; 4] {
         [DIR, TEMP, HOME, TOOLS].map(|name| root.join(name))
     }
 
-    /// The same folders, where HOME is the job's own whoever its steps run as.
+    /// Gives the job its own `HOME`, whichever user its steps run as.
     #[must_use]
     pub fn with_home(self) -> Self {
         Self { has_home: true, ..self }
     }
 
-    /// Whether HOME is the job's own.
+    /// Whether the job has its own `HOME`.
     pub fn has_home(&self) -> bool {
         self.has_home
     }
 
-    /// Where jobs install programs in their home, which is on PATH on GitHub's machines, too.
+    /// Returns the directories in the job's home where tools install binaries. They are on `PATH`,
+    /// as on GitHub's runners.
     pub fn programs(&self) -> Vec<String> {
         let home = self.has_home.then_some(&self.seen.home).into_iter();
         let programs = home.flat_map(|home| PROGRAMS.map(|folder| home.join(folder)));
         programs.map(|folder| folder.to_string_lossy().into_owned()).collect()
     }
 
-    /// What is the job's alone besides its workspace, as steps call it.
+    /// Returns the job's private directories other than the workspace, as steps see them.
     pub fn own_places(&self) -> Vec<PathBuf> {
         let Seen { temp, home, files, tools, .. } = &self.seen;
         let home = self.has_home.then_some(home);
@@ -385,12 +400,12 @@ impl Workspace {
         [temp, tools, files].into_iter().chain(home).cloned().chain(private).collect()
     }
 
-    /// How steps call the folders.
+    /// Returns the paths of the job's directories as steps see them.
     pub fn seen(&self) -> &Seen {
         &self.seen
     }
 
-    /// Where the agent finds what a step calls so. Links are not looked at.
+    /// Translates a path that steps see to the agent's path. Symlinks are not resolved.
     pub fn outside(&self, seen: &Path) -> PathBuf {
         let places = self.shown.iter().filter(|_| !seen.starts_with(&self.root));
         let found = places.filter_map(|(folder, at)| Some((folder, seen.strip_prefix(at).ok()?)));
@@ -401,36 +416,36 @@ impl Workspace {
         }
     }
 
-    /// All of the job's folders.
+    /// Returns the directory that contains all of the job's directories.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Where the agent finds GITHUB_WORKSPACE.
+    /// Returns the agent's path of `GITHUB_WORKSPACE`.
     pub fn dir(&self) -> PathBuf {
         self.root.join(DIR)
     }
 
-    /// Opens GITHUB_WORKSPACE, made again if a step removed it.
+    /// Opens `GITHUB_WORKSPACE`, recreating it if a step deleted it.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// A file system operation failed.
     pub fn open(&self) -> io::Result<Dir> {
         let (above, name) = (Dir::open(&self.root.join(ABOVE))?, Path::new(NAME));
         above.beneath(name).or_else(|_| above.make_beneath(name, self.user))
     }
 
-    /// Whom steps run as; none: the agent's own user.
+    /// Returns the UID and GID of steps, or `None` if they run as the agent's user.
     pub fn user(&self) -> Option<(u32, u32)> {
         self.user
     }
 
-    /// Gives a path to the user of the steps: a link itself, not what it leads to.
+    /// Makes the steps' user the owner of `path`, without following symlinks.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// The owner cannot be changed.
     pub fn own(&self, path: &Path) -> io::Result<()> {
         match self.user {
             Some((uid, gid)) => lchown(path, Some(uid), Some(gid)),
@@ -439,13 +454,13 @@ impl Workspace {
     }
 }
 
-/// Whether these are this process's.
+/// Whether these are the effective UID and GID of this process.
 fn is_own(user: u32, group: u32) -> bool {
     static OWN: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
     (user, group) == *OWN
 }
 
-/// By root's `chattr +i` or `+a`: nobody can write to it as usual.
+/// The attributes set by `chattr +i` and `chattr +a`, which prevent ordinary writes.
 const LOCKED: StatxAttributes = StatxAttributes::IMMUTABLE.union(StatxAttributes::APPEND);
 
 fn is_locked(folder: &Path) -> bool {
@@ -453,14 +468,14 @@ fn is_locked(folder: &Path) -> bool {
     about.is_ok_and(|it| it.stx_attributes.intersects(LOCKED))
 }
 
-/// Whether more versions of tools are there than may stay.
+/// Whether the tool cache holds more tool versions than the limit.
 fn has_many(tools: &Path) -> bool {
     let of = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     of(tools).flat_map(|tool| of(&tool.path())).count() > TOOLS_MAX
 }
 
-/// Whether it has other extended attributes than the system's labels: `setfacl -d` leaves one that
-/// decides on the mode of every new file.
+/// Whether the path has extended attributes other than security labels. For example, `setfacl -d`
+/// sets one that affects the mode of every new file.
 fn has_attributes(folder: &Path) -> bool {
     let mut names = [0; 256];
     match rustix::fs::llistxattr(folder, &mut names[..]) {

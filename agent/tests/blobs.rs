@@ -1,4 +1,4 @@
-//! The coordinator's blobs, for agents with a store of their own.
+//! A fake coordinator's CAS service, for tests of agents that have their own blob store.
 
 use std::sync::Arc;
 

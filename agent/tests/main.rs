@@ -1,4 +1,5 @@
-//! Stories of the agent, in one program: those that wait leave the processors to those that compute.
+//! The agent's integration tests. They share one binary, so that tests that mostly wait run
+//! alongside tests that use the CPU.
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails its test")]
 
 mod blobs;

@@ -1,4 +1,4 @@
-//! Stories of jobs, run without a coordinator.
+//! Tests of step execution with GitHub's semantics, run without a coordinator.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -131,7 +131,7 @@ async fn timeouts_of_steps_and_of_the_job_are_told_apart_from_failures() {
     assert_eq!(ended.end.class, Some(FailureClass::Timeout));
     assert_eq!(ended.log(0), "before\n##[error]timed out after 0.1 minutes\n");
 
-    // The job's own time is a cancel.
+    // A job timeout acts as a cancellation.
     let after = ["success()", "failure()", "cancelled()", "always()"].map(|on| when(on, "true"));
     let mut job = job([run_step("sleep 1000")].into_iter().chain(after).collect());
     job.spec.timeout_ms = 5_000;
@@ -159,11 +159,11 @@ async fn the_job_s_clock_stands_still_while_its_processes_are_frozen() {
     let step = "{run: touch $RUNNER_TEMP/ready; sleep 2; echo done, shell: sh}";
     let write =
         format!("mkdir a; echo 'runs: {{using: composite, steps: [{step}]}}' >a/action.yml");
-    // So does that of an action's steps.
+    // The timeout of a composite action also pauses.
     let action = StepSpec { timeout_minutes: Some(text("0.1")), ..uses("./a", &[]) };
     let mut job = job(vec![run_step(&write), action]);
     job.spec.timeout_ms = 6_000;
-    // Longer than the job has.
+    // Freeze for longer than the job's timeout.
     job.frozen_when = Some(("t/ready", Duration::from_secs(7)));
     let ended = job.check("success success").await;
     assert!(ended.log(1).ends_with("\ndone\n"), "{}", ended.log(1));
@@ -171,7 +171,7 @@ async fn the_job_s_clock_stands_still_while_its_processes_are_frozen() {
 
 #[tokio::test]
 async fn the_time_of_a_step_counts_for_actions_too() {
-    // Nobody answers, and that is asked again and again.
+    // No coordinator is listening, so the action retries until its timeout.
     let mut step = uses("actions/download-artifact@v4", &[("name", "x")]);
     step.timeout_minutes = Some(text("0.01"));
     let ended = job(vec![step, when("failure()", "true")]).check("failure success").await;
@@ -349,11 +349,11 @@ async fn a_hit_and_an_execution_cannot_be_told_apart() {
 struct Job {
     spec: JobSpec,
     secrets: BTreeMap<String, String>,
-    /// Cancelled as soon as this file of the job is there.
+    /// Cancels the job as soon as this file exists.
     cancel_when: Option<&'static str>,
-    /// Its lease is over for so long as soon as this file is there.
+    /// Lets the lease expire for the given duration as soon as this file exists.
     frozen_when: Option<(&'static str, Duration)>,
-    /// Where store and action cache are; a folder of its own unless said.
+    /// The directory of the blob store and the action cache. Defaults to a new temporary directory.
     home: Option<PathBuf>,
 }
 
@@ -361,7 +361,7 @@ struct Ended {
     end: JobEnd,
     logs: JobLogs,
     dir: TempDir,
-    /// What was told while it ran.
+    /// The progress reports sent while the job ran.
     progress: Vec<String>,
 }
 
@@ -372,7 +372,7 @@ impl Ended {
 }
 
 impl Job {
-    /// Runs the job and compares the outcomes of its steps.
+    /// Runs the job, and asserts that its steps have the space-separated `outcomes`.
     async fn check(mut self, outcomes: &str) -> Ended {
         let dir = tempfile::tempdir().unwrap();
         let home = self.home.clone().unwrap_or_else(|| dir.path().to_owned());
@@ -380,7 +380,7 @@ impl Job {
             Store::open(&home.join("cas"), StoreOptions { bytes_max: 1 << 30, durable: false })
                 .unwrap();
         self.spec.source = source(&store, dir.path().join("source"));
-        // Jobs of one farm see their workspaces at one place.
+        // Jobs that share a store must also have the same workspace path.
         let slot = home.join("slot");
         let workspace = Workspace::create(slot.clone(), None).unwrap();
         let logs = JobLogs::new(dir.path().join("logs"));

@@ -1,4 +1,5 @@
-//! The sandbox as a step sees it: real namespaces, the real sub-command.
+//! Tests of what a step can see and do in the sandbox, with real namespaces and the real
+//! subcommand.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -76,7 +77,7 @@ fn a_folder_that_was_there_can_be_renamed() {
     fs::create_dir(sandbox.workspace().join("src")).unwrap();
     fs::write(sandbox.workspace().join("src/a"), "a").unwrap();
     sandbox.give_inputs();
-    // Not `mv`, which would copy where it may not rename.
+    // Use Perl instead of `mv`, which falls back to copying if the rename fails.
     let ran = sandbox.run("perl -e 'rename(\"src\", \"out\") or die $!' && cat out/a");
     assert_eq!((ran.text.as_str(), ran.code), ("a", Some(0)), "{}", ran.errors);
 }
@@ -107,7 +108,7 @@ fn exit_codes_and_signals_pass_through() {
 fn what_the_command_leaves_running_ends_with_it() {
     let Some(sandbox) = Sandbox::new() else { return };
     let ran = sandbox.run("(trap '' TERM HUP; while :; do sleep 1; done) & echo done");
-    // The pipe closes only when the last holder is gone: this returns at all.
+    // `run` returns only after every process that holds the pipe has exited.
     assert_eq!(ran.text, "done\n");
 }
 
@@ -150,7 +151,8 @@ fn devices_and_temporary_folders_work() {
     );
 }
 
-/// Runs a script in a sandbox, where there are sandboxes.
+/// Runs `script` in a sandbox and passes the result to `then`. Does nothing if sandboxes are
+/// unsupported.
 fn check(script: &str, then: impl FnOnce(&Ran)) {
     if let Some(sandbox) = Sandbox::new() {
         then(&sandbox.run(script));
@@ -182,7 +184,8 @@ struct Sandbox {
 }
 
 impl Sandbox {
-    /// None, and a word about it, where the machine has no namespaces.
+    /// Creates the fixture. Returns `None` and records a skip if the machine does not support
+    /// namespaces.
     fn new() -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         if let Support::Missing(why) = support(&program(), dir.path()) {
@@ -245,7 +248,7 @@ impl Sandbox {
     }
 }
 
-/// To the user that a sandbox made by root is.
+/// If the test runs as root, makes the sandbox's host user the owner of `path`.
 fn give(path: &Path) {
     if nix::unistd::geteuid().is_root() {
         chown(path, Some(OUTER_ID), Some(OUTER_ID)).unwrap();

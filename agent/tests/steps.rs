@@ -1,4 +1,4 @@
-//! Steps of jobs, for tests that run some.
+//! Helpers that build step specifications for tests.
 
 use steading_pipeline::job::{EnvLayer, StepKind, StepSpec, Text};
 

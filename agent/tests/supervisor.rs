@@ -1,4 +1,4 @@
-//! Stories of the supervisor, with real processes.
+//! Tests of the supervisor with real processes: output, signals, lease deadlines and cleanup.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_steading-agent");
 
-/// Longest that a test waits for something that must happen.
+/// Timeout for an event that must happen.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn a_missing_program_and_a_missing_folder_are_named() {
     let error = run_in(&mut supervisor, command).await.unwrap_err();
     assert!(matches!(error, SupervisorError::NotStarted { .. }), "{error}");
 
-    // And it is still of use.
+    // The supervisor still works after these errors.
     assert!(run_in(&mut supervisor, shell("true")).await.unwrap().0.succeeded());
 }
 
@@ -129,9 +129,11 @@ async fn a_step_whose_machine_is_about_to_go_hears_term_at_once() {
     assert_eq!(heard_in_the_end(true).await, ["TERM"]);
 }
 
-/// What a step hears that goes on until TERM, and then cleans up.
+/// Stops a step that survives SIGINT and exits on SIGTERM, and returns the signals that the step
+/// received.
 async fn heard_in_the_end(hurry: bool) -> Vec<String> {
-    // It starts no program: bash 5.2 with children does not always get to its traps.
+    // The script starts no program, because bash 5.2 does not always run traps while it has
+    // children.
     let script = "trap 'echo INT' INT; trap 'echo TERM; exit 3' TERM; exec 9<> <(:); wait $!
                   echo ready; while :; do read -t 0.02 -u 9; done";
     let cancel = CancellationToken::new();
@@ -228,7 +230,7 @@ async fn not_even_the_first_process_of_a_job_is_started_once_its_lease_is_over()
     let mut supervisor = start();
     let lease = supervisor.lease();
     lease.deadline(1).await.unwrap();
-    // To try it would be an error.
+    // An attempt to start this command would return an error.
     let missing = Command { argv: vec!["no-such-program".into()], ..shell(":") };
     let (ran, fenced) = tokio::join!(biased; run_in(&mut supervisor, missing), lease.fence());
     fenced.unwrap();
@@ -270,7 +272,7 @@ async fn a_frozen_tree_stays_frozen_though_somebody_else_lets_it_go_on() {
     assert!(exit.unwrap().fenced);
 }
 
-/// As somebody else sends it.
+/// Sends `signal` from outside the supervisor.
 async fn signal(pid: u32, signal: &str) {
     let words = [format!("-{signal}"), pid.to_string()];
     let sent = tokio::process::Command::new("kill").args(words).status().await.unwrap();
@@ -302,7 +304,7 @@ async fn what_may_not_be_killed_is_told_and_not_waited_for() {
         return;
     }
     let folder = open_folder();
-    // What `sudo` leaves: a set-uid program that is root's in every respect.
+    // Imitate `sudo` with a set-uid binary that fully becomes root.
     let path = folder.path().display().to_string();
     let sudo = format!("cp $(command -v setpriv) {path}/sudo && chmod u+s {path}/sudo");
     assert!(run(&sudo).await.0.succeeded());
@@ -332,13 +334,13 @@ async fn nothing_runs_on_as_a_user_that_the_next_job_gets() {
     }
     let folder = open_folder();
     let user = 60_124;
-    // Not below the supervisor: as what a service started for the job.
+    // A process of the job's user outside the supervisor's tree, as a system service might start.
     let ids = [format!("--reuid={user}"), format!("--regid={user}"), "--clear-groups".to_owned()];
     let mut service = tokio::process::Command::new("setpriv");
     let mut service = service.args(ids).args(["sleep", "1000"]).spawn().unwrap();
     let confinement = Confinement { user: Some(user), ..Confinement::default() };
     let mut supervisor = Supervisor::start(&[PROGRAM.to_owned()], &[], &confinement).unwrap();
-    // And some that start others as fast as they can, and hear no signal but one.
+    // Also start processes that fork continuously and ignore the usual termination signals.
     let path = folder.path().display();
     let bomb = format!(
         "trap '' TERM HUP INT; chain() {{ while :; do (chain &) ; exit; done; }}
@@ -379,7 +381,7 @@ async fn what_cannot_be_started_for_want_of_processes_is_told() {
     groups.remove();
 }
 
-/// One that everybody may write to.
+/// Creates a world-writable temporary directory.
 fn open_folder() -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o777);
@@ -423,8 +425,8 @@ pub(crate) fn shell(script: &str) -> Command {
     }
 }
 
-/// A script that leaves a daemon behind: its own session, its parent gone, the
-/// step's output held open. Its process id is in `pid`.
+/// Returns a script that starts a daemon in its own session, orphaned and holding the step's output
+/// open. The daemon writes its process ID to the file `pid`.
 fn daemon(folder: &Path) -> String {
     let folder = folder.display();
     format!(
@@ -458,7 +460,7 @@ fn state(pid: u32) -> Option<char> {
     stat[stat.rfind(')')? + 2..].chars().next()
 }
 
-/// Each stream by itself.
+/// Collects stdout and stderr separately.
 #[derive(Default)]
 struct Streams([Vec<u8>; 2]);
 
@@ -468,7 +470,7 @@ impl OutputSink for Streams {
     }
 }
 
-/// Passes each whole line on.
+/// Sends each line of output to a channel.
 struct Lines(mpsc::Sender<String>);
 
 impl OutputSink for Lines {

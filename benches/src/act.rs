@@ -1,5 +1,6 @@
-//! `stead run` beside `act`, which runs the same workflow files on one machine: whole processes, warm,
-//! one of each in turn.
+//! Compares `stead run` with `act`, which runs the same workflow files on one machine.
+//!
+//! Each sample times a whole process with warm caches, and the two programs alternate.
 
 use std::fs::File;
 use std::path::Path;
@@ -13,13 +14,13 @@ use serde_json::json;
 use crate::report;
 use crate::runs::bare_loop;
 
-/// Runs of each program that count, after one that does not.
+/// Measured runs of each program, after one warm-up run.
 const SAMPLES: usize = 15;
 
-/// How long an engine may take to remove a network that it was asked to.
+/// Timeout for the container engine to remove a job's network.
 const SETTLE_MAX: Duration = Duration::from_secs(10);
 
-/// The two programs, and where their projects go.
+/// The two binaries to compare, and the directory for their test projects.
 #[derive(Clone, Copy)]
 pub(crate) struct Pair<'a> {
     pub(crate) stead: &'a Path,
@@ -28,10 +29,11 @@ pub(crate) struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    /// One step of `true`, and 20 legs of five, on the machine itself.
+    /// Benchmarks two workflows without containers: a single `true` step, and a matrix of 20 jobs
+    /// with five steps each.
     pub(crate) fn on_host(self) -> anyhow::Result<()> {
-        // Both are read by their first runs, as after a boot. One that was just copied may lie in
-        // larger pages than the other, and start sooner for that.
+        // Evict both binaries from the page cache, as after a boot. A freshly copied binary may be
+        // cached in larger pages than the other and therefore start faster.
         let path = std::env::var_os("PATH").unwrap_or_default();
         for program in [self.stead, self.act] {
             let on_path = std::env::split_paths(&path).map(|folder| folder.join(program));
@@ -46,20 +48,22 @@ impl Pair<'_> {
         let matrix =
             format!("    strategy: {{matrix: {{leg: {legs:?}}}}}\n    steps:\n{}", step.repeat(5));
         self.compare("act_matrix", &matrix, None, 0.15)?;
-        // What no runner can spare.
+        // Baseline: the time to start the shells, which no runner can avoid.
         let shells = (0..SAMPLES).map(|_| bare_loop(legs.len() * 5));
         let shells = report::percentile(&mut shells.collect::<Result<Vec<_>, _>>()?, 0.5);
         report::print("matrix_shells_alone", &json!({ "bare_bash_ms": report::ms(shells) }));
         Ok(())
     }
 
-    /// Two steps in a container, without a service and with one. `image`: has `sh`, `sleep` and `tail`,
-    /// and is here.
+    /// Benchmarks a two-step container job, with and without a service container.
+    ///
+    /// `image` must be available locally and contain `sh`, `sleep` and `tail`.
     pub(crate) fn in_containers(self, image: &str) -> anyhow::Result<()> {
         let steps = "      - run: echo it runs\n".repeat(2);
         let job = format!("    container: {image}\n    steps:\n{steps}");
         self.compare("act_container", &job, Some(image), 0.5)?;
-        // With a check, as nearly all have: one that has none and no port is watched for a moment.
+        // Give the service a health check, as most real services have. Without a health check or a
+        // port, the agent watches the service briefly before it starts the job.
         let options = "--entrypoint /bin/sh --interactive --health-cmd true --health-interval 1s";
         let service = format!("    services: {{idle: {{image: '{image}', options: {options}}}}}\n");
         self.compare("act_service", &(service + &job), Some(image), 0.5)
@@ -87,7 +91,8 @@ impl Pair<'_> {
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for _ in 0..=SAMPLES {
             if image.is_some() {
-                // Right behind another one, whose network the engine still removes.
+                // Run once untimed, so that the measured run starts while the engine is still
+                // removing the previous run's network.
                 time(&mut stead)?;
             }
             ours.push(time(&mut stead)?);
@@ -108,7 +113,8 @@ impl Pair<'_> {
     }
 }
 
-/// The engine removes a job's network when its run is over: that must not slow the other program.
+/// Waits until the engine has removed the networks of finished jobs, so that the removal does not
+/// slow down `act`.
 fn settle() -> anyhow::Result<()> {
     let until = Instant::now() + SETTLE_MAX;
     let list = ["network", "ls", "--quiet", "--filter", "label=steading.agent"];

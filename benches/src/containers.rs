@@ -1,4 +1,5 @@
-//! Jobs in containers beside `docker run`: until the first line, and for each further step.
+//! Compares container jobs with `docker run`: the time to the first line of output, and the cost of
+//! each additional step.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -10,12 +11,14 @@ use serde_json::json;
 
 use crate::report;
 
-/// Runs of each kind, one of each in turn.
+/// Runs of each variant. The variants alternate.
 const SAMPLES: usize = 11;
-/// Steps beyond the first one.
+/// Number of additional steps in the long jobs.
 const MORE: usize = 100;
 
-/// `image`: has `sh`, and is here. Every job has a network of its own, and so has `docker run`.
+/// Runs the benchmark. `image` must be available locally and contain `sh`.
+///
+/// Every job gets its own network, so `docker run` gets one too.
 pub(crate) fn measure(stead: &Path, scratch: &Path, image: &str) -> anyhow::Result<()> {
     let container = format!("    container: {image}\n");
     let job = |name: &str, with: &str, more: usize| project(scratch, name, with, more);
@@ -51,7 +54,7 @@ pub(crate) fn measure(stead: &Path, scratch: &Path, image: &str) -> anyhow::Resu
     Ok(())
 }
 
-/// A folder with a job of steps that say something.
+/// Creates a project with one job of `more + 1` steps that each print a line.
 fn project(scratch: &Path, name: &str, with: &str, more: usize) -> anyhow::Result<PathBuf> {
     let dir = scratch.join(name);
     std::fs::create_dir_all(dir.join(".github/workflows"))?;
@@ -62,14 +65,15 @@ fn project(scratch: &Path, name: &str, with: &str, more: usize) -> anyhow::Resul
     Ok(dir)
 }
 
-/// When the first step said something, and how long all took.
+/// Runs the workflow in `dir`. Returns the time to the first step's output and the total time.
 fn run(stead: &Path, dir: &Path) -> anyhow::Result<(Duration, Duration)> {
     let mut command = Command::new(stead);
     command.args(["run", "--verbose"]).arg(dir);
     until_first_line(command)
 }
 
-/// The same in a network that is made for it, which goes again when the time was taken.
+/// Times creating a network and running `docker run` in it, up to the first line of output.
+/// Removing the network is not timed.
 fn docker_run(image: &str) -> anyhow::Result<Duration> {
     let network = format!("steading-bench-{}", std::process::id());
     let network_is = |verb: &str| {

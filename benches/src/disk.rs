@@ -1,4 +1,4 @@
-//! What the disk gives: the yardstick of every durable figure.
+//! Measures the disk's sync latency, which is the baseline for all benchmarks of durable writes.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::report;
 
-/// Writes of one probe: enough for a p99.
+/// Writes per probe, enough to compute a p99.
 pub(crate) const SAMPLES: usize = 2_000;
 const BLOCK: usize = 4 << 10;
 
@@ -44,7 +44,7 @@ pub(crate) fn measure(dir: &Path) -> anyhow::Result<Disk> {
     })
 }
 
-/// A file for [`SAMPLES`] writes, one behind the other.
+/// A temporary file for timing [`SAMPLES`] sequential writes.
 #[derive(Debug)]
 pub(crate) struct Probe {
     file: File,
@@ -52,7 +52,8 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Filled block by block: what is written at once may be cached as one page, which is slower to sync.
+    /// Creates a preallocated file. The file is filled block by block, because one large write may
+    /// be cached as a single large page, which is slower to sync.
     pub(crate) fn overwriting(dir: &Path) -> io::Result<Self> {
         let mut file = tempfile::tempfile_in(dir)?;
         (0..SAMPLES).try_for_each(|_| file.write_all(&[0; BLOCK]))?;
@@ -60,7 +61,7 @@ impl Probe {
         Ok(Self { file, writes: 0 })
     }
 
-    /// Of the next write, with its fdatasync.
+    /// Times the next write, including its fdatasync.
     pub(crate) fn time(&mut self) -> io::Result<Duration> {
         let start = Instant::now();
         self.file.write_all_at(&[0x5a; BLOCK], (self.writes * BLOCK) as u64)?;

@@ -1,5 +1,7 @@
-//! How long a run takes that is submitted at the moment when the process of the leader of three
-//! coordinators is killed, with jobs running; beside the same run on a farm that is well.
+//! Measures leader failover in a cluster of three coordinators with running jobs.
+//!
+//! A run is submitted just after the leader's process is killed, and its duration is compared with
+//! the same run on a healthy farm.
 
 use std::fs;
 use std::path::Path;
@@ -19,13 +21,14 @@ const RUNS: usize = 20;
 const STEPS: usize = 50;
 const HALF_MAX: Duration = Duration::from_secs(600);
 
-/// How long the farm may take to be whole.
+/// Timeout for the cluster to reach an expected status.
 const WHOLE_MAX: Duration = Duration::from_secs(30);
 
 struct Farm<'a> {
     stead: &'a Path,
     scratch: &'a Path,
-    /// A Unix socket's path is 108 bytes at most, so it does not go into the scratch folder.
+    /// Directory for Unix sockets. Socket paths are limited to 108 bytes, and the scratch
+    /// directory's path may be longer.
     sockets: tempfile::TempDir,
     coordinators: Vec<Option<Process>>,
 }
@@ -47,8 +50,8 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         farm.coordinators[leader] = None;
         killed.push(farm.run_quickly()?);
         farm.start(leader)?;
-        // That it answers is not enough: until it has heard both others it takes no part, and to
-        // kill one of these would be the second failure.
+        // Wait until the restarted coordinator has caught up. It does not vote until it has
+        // contacted both peers, so killing a peer earlier would lose the quorum.
         let is_level = |line: &&str| line.split_whitespace().nth(3) == Some("0");
         farm.wait(|status| status.lines().filter(is_level).count() == 2)?;
     }
@@ -66,8 +69,8 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Twenty runs on ten agents want the same fifty cached steps at the same instant, and the leader is killed in the
-/// middle: how often each is executed.
+/// Counts how often cached steps execute when twenty runs on ten agents need the same fifty steps
+/// at once and the leader is killed halfway through.
 pub(crate) fn once(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir_in(scratch)?;
     let mut farm = Farm::of_three(stead, scratch.path())?;

@@ -1,5 +1,7 @@
-//! Submit to step start on an idle farm: a real coordinator and a real agent as
-//! processes of their own, a client in this one.
+//! Measures the latency from submission to the start of the first step on an idle farm.
+//!
+//! The coordinator and the agent are real processes, and the client runs in this process. Other
+//! benchmarks share this module's helpers for starting processes.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +19,7 @@ use crate::disk::Disk;
 use crate::report;
 
 const SAMPLES: usize = 40;
-/// How long the farm may take to come up.
+/// Timeout for the coordinator to start listening.
 const START_MAX: Duration = Duration::from_secs(20);
 
 /// The digest of the empty `Directory`, which every store has: BLAKE3 of no bytes.
@@ -31,7 +33,7 @@ pub(crate) fn submit_to_start(stead: &Path, scratch: &Path, disk: &Disk) -> anyh
 }
 
 async fn measure(stead: &Path, scratch: &Path, disk: &Disk) -> anyhow::Result<()> {
-    // A Unix socket's path is 108 bytes at most, so it does not go into the scratch folder.
+    // Unix socket paths are limited to 108 bytes, and the scratch directory's path may be longer.
     let socket_dir = tempfile::tempdir()?;
     let endpoint = format!("unix:{}", socket_dir.path().join("s").display());
     let _coordinator =
@@ -42,7 +44,7 @@ async fn measure(stead: &Path, scratch: &Path, disk: &Disk) -> anyhow::Result<()
     let mut client = PipelinesClient::new(channel);
     let started_file = scratch.join("started");
     let mut samples = Vec::new();
-    // The first runs warm what a first run starts: supervisors, connections.
+    // Discard the first five runs, which start supervisors and open connections.
     for index in 0..SAMPLES + 5 {
         let sample = one(&mut client, &started_file, index).await?;
         if index >= 5 {
@@ -93,7 +95,7 @@ async fn one(
     started.duration_since(submitted).context("the step started before it was submitted")
 }
 
-/// Connects once the coordinator listens.
+/// Connects to the coordinator's socket, retrying for up to `START_MAX`.
 pub(crate) async fn connect(socket: PathBuf) -> anyhow::Result<Channel> {
     let deadline = tokio::time::Instant::now() + START_MAX;
     loop {
@@ -139,7 +141,7 @@ pub(crate) fn process(
     start(command, scratch, name)
 }
 
-/// Its data is in the folder of that name, and its log beside it.
+/// Starts `command` with `scratch/NAME` as its data directory and `scratch/NAME.log` as its log.
 pub(crate) fn start(mut command: Command, scratch: &Path, name: &str) -> anyhow::Result<Process> {
     let data = scratch.join(name);
     std::fs::create_dir_all(&data)?;

@@ -1,5 +1,5 @@
-//! Caches and artifacts of a job, beside what the usual programs take for the same files, step by
-//! step in one run.
+//! Compares caches, artifacts and cached steps with standard tools such as `cp` and `tar`. Both are
+//! timed as steps of the same run, on the same files.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use steading_model::DigestFunction;
 
 use crate::report;
 
-/// Of a `node_modules`: so many files, of these sizes.
+/// Number of packages in the generated `node_modules` tree.
 const FOLDERS: usize = 3_000;
 const FILES_PER_FOLDER: usize = 10;
 const BYTES: [usize; 5] = [300, 700, 2_000, 6_000, 30_000];
@@ -21,10 +21,10 @@ const BYTES: [usize; 5] = [300, 700, 2_000, 6_000, 30_000];
 const LARGE_BYTES: usize = 2_000_000_000;
 const ROUNDS: usize = 5;
 
-/// Writes the time down.
+/// A workflow step that appends the current time, in nanoseconds, to the file `$SAID`.
 const NOW: &str = "      - run: date +%s%N >> $SAID\n";
 
-/// A cache of 30,000 files restored, beside `tar` with zstd.
+/// Compares restoring a cache of 30,000 files with extracting them using `tar` and zstd.
 pub(crate) fn restored(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let dir = scratch.join("restored");
     make_modules(&dir.join("modules"))?;
@@ -53,7 +53,8 @@ pub(crate) fn restored(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What `cache: true` costs in a workspace of 30,000 files, as a miss and as a hit, beside `cp -a` of them.
+/// Compares a miss and a hit of a `cache: true` step in a workspace of 30,000 files with `cp -a` of
+/// those files.
 pub(crate) fn whole(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let dir = scratch.join("whole");
     make_modules(&dir.join("source/packages"))?;
@@ -87,7 +88,7 @@ pub(crate) fn whole(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// An artifact of 2 GB up and down, beside `cp` of the file and its digest.
+/// Compares uploading and downloading a 2 GB artifact with copying and hashing the file.
 pub(crate) fn artifact(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let dir = scratch.join("artifact");
     fs::create_dir_all(&dir)?;
@@ -110,11 +111,12 @@ pub(crate) fn artifact(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let up = "      - uses: actions/upload-artifact@v7\n        with: {name: large, path: large}\n";
     let down = "      - uses: actions/download-artifact@v8\n        with: {name: large}\n";
     let (sync, rm) = ("      - run: sync\n", "      - run: rm large\n");
-    // Nobody pays for what was written before.
+    // Run `sync` first, so that earlier writes do not slow down the timed steps.
     let steps = [sync, NOW, &copy, NOW, sync, NOW, up, NOW, rm, NOW, down, NOW];
     let mut times = Vec::new();
     for _ in 0..ROUNDS {
-        // A store that has the file already need not take it.
+        // Start with an empty store, because a store that already has the file would skip the
+        // upload.
         let _ = fs::remove_dir_all(dir.join("data"));
         times.extend(self::times(stead, &dir, &steps.concat())?);
     }
@@ -136,13 +138,14 @@ pub(crate) fn artifact(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// From the time at `at` of each round of `count` to the next one.
+/// Splits `times` into rounds of `count` timestamps, and returns each round's interval from
+/// timestamp `at` to the next.
 fn spans(times: &[u64], count: usize, at: usize) -> Vec<Duration> {
     let rounds = times.chunks_exact(count);
     rounds.map(|round| Duration::from_nanos(round[at + 1] - round[at])).collect()
 }
 
-/// Runs a job of these steps, and returns the times that they wrote down.
+/// Runs a job with the given steps and returns the timestamps that the steps recorded.
 fn times(stead: &Path, dir: &Path, steps: &str) -> anyhow::Result<Vec<u64>> {
     let said = dir.join("said");
     let pipeline = format!(

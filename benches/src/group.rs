@@ -1,5 +1,7 @@
-//! Three replicas in this process, each with its own directory on the same disk; their
-//! messages are carried from one to the other in memory.
+//! Measures the throughput and leader changes of a Raft group with three replicas.
+//!
+//! The replicas run in this process and exchange messages in memory. Each has its own directory on
+//! the same disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -24,22 +26,21 @@ use crate::disk::Disk;
 use crate::placement::{agent, job, resident_bytes, run};
 use crate::report;
 
-/// Replicas of the group.
 const REPLICAS: usize = 3;
-/// Clients that submit at once.
+/// Number of clients that submit concurrently.
 const SUBMITTERS: usize = 1_000;
-/// Runs of each of them, one after the other.
+/// Number of runs that each client submits, one after another.
 const RUNS: usize = 2;
-/// Jobs of a run.
+/// Jobs per run.
 const JOBS: usize = 50;
-/// Agents, with room for everything: what is measured is the assigning.
+/// Number of agents. They have capacity for all jobs, so only the speed of assignment is measured.
 const AGENTS: usize = 1_000;
 const SLOTS: u32 = 128;
-/// How often leadership is handed over, and lost.
+/// Number of leadership transfers, and of leader partitions, to measure.
 const TURNS: usize = 20;
 
-/// Prints submissions and assignments per second, and how long the group is without a
-/// leader after one hands over, and after one is cut off.
+/// Prints submissions and assignments per second, and how long the group has no leader after a
+/// leadership transfer and after the leader is partitioned.
 pub(crate) fn measure(scratch: &Path, disk: &Disk) -> anyhow::Result<()> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -65,7 +66,8 @@ async fn throughput(leader: &Replica, disk: &Disk) -> anyhow::Result<()> {
         latencies.extend(ended??);
     }
     let submitting = start.elapsed();
-    // The state's maps are shared by nobody: each replica has its own.
+    // Replicas share no state, so dividing this growth by their number gives the memory per
+    // replica.
     let resident = resident_bytes()?.saturating_sub(before);
 
     let start = Instant::now();
@@ -133,7 +135,7 @@ async fn submit(leader: Replica, number: usize) -> anyhow::Result<Vec<Duration>>
         let proposal = Proposal::AdmitRun { run: run(first)?, jobs, sealed: true, complete: true };
         let start = Instant::now();
         while let Err(error) = leader.propose(proposal.clone()).await {
-            // The bound of what may be under way: a client would try again, too.
+            // Too many proposals are in flight. Retry, as a real client would.
             anyhow::ensure!(error == ProposeError::Busy, error);
             tokio::task::yield_now().await;
         }
@@ -175,11 +177,11 @@ async fn changes_of_leader(group: &Group) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What carries messages.
+/// The in-memory network between the replicas.
 #[derive(Default)]
 struct Wire {
     members: BTreeMap<u64, Replica>,
-    /// Hears nobody, and is not heard.
+    /// The partitioned replica, which can neither send nor receive messages.
     cut: Option<u64>,
 }
 
@@ -213,7 +215,7 @@ impl Group {
         lock(&self.wire).members.insert(replica.id(), replica.clone());
         self.threads.push(thread);
         let (from, wire) = (replica.clone(), Arc::clone(&self.wire));
-        // It ends with the replica.
+        // This thread exits when the replica stops.
         std::thread::Builder::new().name("wire".into()).spawn(move || {
             carry(&from, outbound, &wire);
         })?;
@@ -231,7 +233,7 @@ impl Group {
         lock(&self.wire).cut = member;
     }
 
-    /// The one that leads and is not cut off.
+    /// Waits for a leader that is not partitioned, and returns it.
     async fn leader(&self) -> anyhow::Result<Replica> {
         loop {
             let cut = lock(&self.wire).cut;
@@ -246,7 +248,7 @@ impl Group {
         }
     }
 
-    /// Makes one small proposal durable, whoever leads.
+    /// Commits one small proposal through the current leader, retrying across elections.
     async fn propose(&self) -> anyhow::Result<()> {
         loop {
             let leader = self.leader().await?;
@@ -258,7 +260,7 @@ impl Group {
         }
     }
 
-    /// Waits until everybody has everything.
+    /// Waits until all replicas are voters and have every committed entry.
     async fn settle(&self) -> anyhow::Result<()> {
         loop {
             let status = self.leader().await?.status().await?;

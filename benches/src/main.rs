@@ -1,6 +1,7 @@
-//! Macro benchmarks as JSON lines, one a measure. Every figure stands beside what
-//! the disk, the file system or the bare shell gives in the same run, for
-//! machines are noisy and only ratios travel.
+//! End-to-end benchmarks that print one JSON line per measurement.
+//!
+//! Results are reported with a baseline from the same run, such as the disk, the file system or a
+//! bare shell. Machines are noisy, so only the ratios are comparable between them.
 //!
 //! `cargo run --release -p steading-benches -- [--stead PATH] [MEASURE…]`
 

@@ -1,4 +1,5 @@
-//! Placement with a long queue: the time of a pass, and what a queued job costs in memory.
+//! Measures job placement with a long queue: the duration of a scheduling pass, and the memory used
+//! by queued jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -14,16 +15,16 @@ use crate::report;
 
 const AGENTS: usize = 1_000;
 const SLOTS: u32 = 8;
-/// Queued jobs of each measure.
+/// Queue lengths to measure.
 const QUEUES: [usize; 3] = [1_000, 10_000, 100_000];
-/// Jobs of one run, all admitted at once.
+/// Jobs per run. All jobs of a run are admitted at once.
 const JOBS_PER_RUN: usize = 250;
-/// So much later jobs that found no agent are to have one kept.
+/// A wait long enough that placement tries to reserve agents for jobs that found none.
 const LATER_MS: u64 = 600_000;
-/// Passes of which the median is told.
+/// Number of timed passes. The median is reported.
 const PASSES: usize = 21;
 
-/// Prints the time of a pass over ever longer queues, and the memory of the longest.
+/// Prints the duration of a pass and the memory use for each queue length.
 pub(crate) fn measure() -> anyhow::Result<()> {
     for queued in QUEUES {
         let before = resident_bytes()?;
@@ -74,7 +75,7 @@ pub(crate) fn measure() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The time of a pass where hardly any agent has room, and all that waits has waited for long.
+/// Times a pass when almost all agents are full and all queued jobs have waited for a long time.
 fn passed_by(
     state: &mut State,
     agents: &BTreeSet<(AgentId, Incarnation)>,
@@ -114,7 +115,7 @@ fn median(pass: impl Fn() -> usize) -> Duration {
     report::percentile(&mut samples, 0.5)
 }
 
-/// A state with as many queued jobs, of forty kinds, and agents of eight kinds.
+/// Builds a state with `queued` jobs of forty kinds and agents of eight kinds.
 fn farm(queued: usize) -> anyhow::Result<(State, BTreeSet<(AgentId, Incarnation)>)> {
     let mut state = State::default();
     let mut agents = BTreeSet::new();
@@ -130,7 +131,7 @@ fn farm(queued: usize) -> anyhow::Result<(State, BTreeSet<(AgentId, Incarnation)
         let jobs = (first..queued.min(first + JOBS_PER_RUN)).map(job).collect();
         let proposal = Proposal::AdmitRun { run: run(first)?, jobs, sealed: true, complete: true };
         state.apply(Timestamp::from_ms(first as u64), proposal)?;
-        // As a replica at a checkpoint.
+        // Discard the pending writes, as a replica does at a checkpoint.
         black_box(state.take_writes());
     }
     Ok((state, agents))
@@ -141,7 +142,7 @@ pub(crate) fn agent(number: usize) -> NewAgent {
     NewAgent {
         name: format!("agent-{number}"),
         pool: format!("pool-{}", number % 8),
-        // Of both systems: every job finds an agent.
+        // Both operating systems get both provisioning types, so every job matches an agent.
         provisioning: match number / 2 % 4 {
             0 => Provisioning::OnDemand,
             _ => Provisioning::Spot,
@@ -205,7 +206,7 @@ fn digest(number: usize) -> Digest {
     Digest { hash, size: 100 }
 }
 
-/// What this process has in memory.
+/// Returns the resident set size of this process.
 pub(crate) fn resident_bytes() -> anyhow::Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -1,4 +1,4 @@
-//! Durable proposals per second through one replica in this process.
+//! Measures durable proposals per second through a single in-process Raft replica.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,11 @@ use tokio::sync::oneshot;
 use crate::disk::{Probe, SAMPLES};
 use crate::report;
 
-/// How long each number of clients is measured.
+/// Duration of the measurement for each client count.
 const PERIOD: Duration = Duration::from_secs(3);
 
-/// How many of one kind are timed before the next has its turn: a disk's speed changes by the second.
+/// Consecutive samples of one variant before switching to the next. The variants alternate because
+/// disk speed varies from second to second.
 const TURN: usize = 50;
 
 /// Prints proposals per second and latency with 1, 16 and 256 clients.
@@ -56,7 +57,8 @@ pub(crate) fn proposals(scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One client's proposals in turn with what they cannot spare: an fdatasync, and one that another thread is asked for.
+/// Compares one client's proposal latency with two lower bounds: a direct fdatasync, and an
+/// fdatasync delegated to another thread.
 async fn beside_the_disk(replica: Replica, dir: PathBuf) -> anyhow::Result<()> {
     let (mut here, mut there) = (Probe::overwriting(&dir)?, Probe::overwriting(&dir)?);
     let (ask, asked) = std::sync::mpsc::sync_channel::<oneshot::Sender<_>>(1);
@@ -101,7 +103,7 @@ async fn propose_until(replica: Replica, client: usize, deadline: Instant) -> Ve
     samples
 }
 
-/// One more start of an agent: a small proposal that leaves the state no larger.
+/// Builds an agent registration, a small proposal that does not grow the state when repeated.
 fn register(client: usize) -> Proposal {
     Proposal::RegisterAgent {
         agent: NewAgent {

@@ -1,4 +1,4 @@
-//! Whole processes: what a person waits for.
+//! Measures the wall-clock time of `stead run`, from process start to exit.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -10,18 +10,20 @@ use serde_json::{Value, json};
 
 use crate::report;
 
-/// Jobs of the large run: four keys, for a matrix has 256 legs at most.
+/// Number of job definitions in the 1,000-job run. A matrix is limited to 256 jobs, so the run
+/// needs four.
 const KEYS: usize = 4;
 const LEGS: usize = 250;
 const SAMPLES: usize = 15;
 
-/// Runs that a state has behind it after some months of use.
+/// Number of past runs in a data directory after a few months of use.
 const USED_RUNS: usize = 1_000;
 
-/// What a build has left for the kernel to write, MiB.
+/// Amount of unwritten data that the simulated build leaves in the page cache, in MiB.
 const BUILT_MIB: usize = 512;
 
-/// `stead run` of a pipeline of one `true`: the first run, then warm, executed and cached.
+/// Times `stead run` for a workflow with a single `true` step: cold, warm without the step cache,
+/// and warm with a cache hit.
 pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let plain = project(scratch, "trivial", "      - run: 'true'\n", 1, 1)?;
     let (cold, _) = run(stead, &plain)?;
@@ -37,7 +39,8 @@ pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         anyhow::ensure!(summary["cacheable"]["executed"] == 0, "a hit was executed: {summary}");
         hits.push(wall);
     }
-    // By now this machine has run one, whether or not it had before.
+    // Time a first cached run in a second project. Any one-time setup for this machine has already
+    // happened.
     let (again, _) = run(stead, &project(scratch, "trivial-cached-again", CACHED_STEP, 1, 1)?)?;
     let used = (0..USED_RUNS).map(|_| Ok(run(stead, &plain)?.0));
     let mut used = used.collect::<anyhow::Result<Vec<_>>>()?.split_off(USED_RUNS / 2);
@@ -59,7 +62,7 @@ pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A run of 1,000 jobs of `true`, executed and cached, beside a bare loop of `bash -e`.
+/// Times a run of 1,000 `true` jobs, executed and cached, against a bare loop of `bash -e`.
 pub(crate) fn thousand(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let jobs = KEYS * LEGS;
     let bare = bare_loop(jobs)?;
@@ -87,8 +90,8 @@ pub(crate) fn thousand(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A run of 20 jobs that nobody has run yet, while a build's files are on their way to the same disk, over one
-/// with the disk to itself.
+/// Compares an uncached run of 20 jobs on an idle disk with the same run while the kernel writes a
+/// build's output to that disk.
 pub(crate) fn beside_a_build(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let mut times = [Vec::new(), Vec::new()];
     for sample in 0..2 * SAMPLES {
@@ -114,7 +117,7 @@ pub(crate) fn beside_a_build(stead: &Path, scratch: &Path) -> anyhow::Result<()>
 const CACHED_STEP: &str =
     "      - run: 'true'\n        x-steading: {cache: {inputs: [], outputs: []}}\n";
 
-/// A folder with one pipeline of `keys` × `legs` jobs of this one step.
+/// Creates a project with one workflow of `keys` × `legs` jobs that each run `step`.
 fn project(
     scratch: &Path,
     name: &str,
@@ -139,7 +142,7 @@ fn project(
     Ok(dir)
 }
 
-/// Runs the folder's pipeline: wall time of the whole process, and its summary.
+/// Runs the workflow in `dir`. Returns the wall-clock time of the process and its JSON summary.
 fn run(stead: &Path, dir: &Path) -> anyhow::Result<(Duration, Value)> {
     let start = Instant::now();
     let out = Command::new(stead)
@@ -157,7 +160,7 @@ fn run(stead: &Path, dir: &Path) -> anyhow::Result<(Duration, Value)> {
     Ok((wall, serde_json::from_slice(&out.stdout).context("read the summary")?))
 }
 
-/// The same number of `bash -e SCRIPT`, one after the other on each core.
+/// Times `count` executions of `bash -e SCRIPT`, with one sequential loop per core.
 pub(crate) fn bare_loop(count: usize) -> anyhow::Result<Duration> {
     let script = tempfile::NamedTempFile::new()?;
     std::fs::write(script.path(), "true\n")?;

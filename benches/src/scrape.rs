@@ -1,5 +1,8 @@
-//! What it costs to be watched: the series of a coordinator and an agent, and the processor time of a
-//! scrape, with 10,000 jobs of 500 projects in the queue, and when all of them have run.
+//! Measures the number of metric series and the CPU time per scrape, for a coordinator and an
+//! agent.
+//!
+//! The coordinator is measured with 10,000 queued jobs from 500 projects. Both processes are
+//! measured after all jobs have run.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -20,10 +23,10 @@ const PROJECTS: usize = 500;
 const JOBS_PER_PROJECT: usize = 20;
 const SCRAPES: u32 = 200;
 
-/// How often Prometheus asks.
+/// The Prometheus scrape interval that the CPU budget assumes.
 const SCRAPE_PERIOD: Duration = Duration::from_secs(15);
 
-/// How long all jobs may take, and how often it is looked whether they are done.
+/// Timeout for all jobs to finish.
 const JOBS_MAX: Duration = Duration::from_secs(30 * 60);
 const LOOK: Duration = Duration::from_millis(500);
 
@@ -33,7 +36,7 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
 }
 
 async fn run(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
-    // A Unix socket's path is 108 bytes at most, so it does not go into the scratch folder.
+    // Unix socket paths are limited to 108 bytes, and the scratch directory's path may be longer.
     let sockets = tempfile::tempdir()?;
     let at = format!("unix:{}/s", sockets.path().display());
     let start = |name: &'static str, words: &[&str]| {
@@ -74,7 +77,8 @@ struct Watched<'a> {
 }
 
 impl Watched<'_> {
-    /// All that the process does meanwhile is counted, so the figure is an upper bound.
+    /// Prints the series count and the CPU time per scrape. The time is an upper bound, because it
+    /// includes all other work of the process.
     fn report(&self, when: &str) -> anyhow::Result<()> {
         let clock = clock_getcpuclockid(self.process.pid())?;
         let (before, mut text) = (Duration::from(clock.now()?), String::new());

@@ -1,5 +1,5 @@
-//! Snapshot of a tree of 10,000 files, first and second, and materialising it
-//! beside `cp -al` and `cp -a`.
+//! Measures the first and later snapshots of a 10,000-file tree, and compares materialising the
+//! tree with `cp -al` and `cp -a`.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +16,7 @@ const FOLDERS: usize = 100;
 const FILES_PER_FOLDER: usize = 100;
 const ROUNDS: usize = 5;
 
-/// Prints both.
+/// Prints the snapshot and materialisation timings.
 pub(crate) fn measure(scratch: &Path) -> anyhow::Result<()> {
     let dir = scratch.join("tree");
     make_tree(&dir)?;
@@ -26,7 +26,7 @@ pub(crate) fn measure(scratch: &Path) -> anyhow::Result<()> {
     )?;
     let memo = scratch.join("tree-memo");
     let (first, snapshot) = timed(|| source::snapshot(&store, &dir, &memo))?;
-    // What is younger than two seconds is hashed again, by rule.
+    // Wait, because a snapshot always rehashes files modified within the last two seconds.
     let settle = Instant::now() + Duration::from_millis(2_100);
     while Instant::now() < settle {
         std::thread::park_timeout(settle.saturating_duration_since(Instant::now()));
@@ -85,7 +85,7 @@ fn make_tree(dir: &Path) -> anyhow::Result<()> {
         let folder_dir = dir.join(format!("folder{folder:03}"));
         std::fs::create_dir_all(&folder_dir)?;
         for file in 0..FILES_PER_FOLDER {
-            // About 2 KiB each, all different, as sources are.
+            // Like source files, each file is distinct and about 2 KiB.
             let line = format!("file {folder} {file}\n");
             std::fs::write(folder_dir.join(format!("file{file:03}.c")), line.repeat(128))?;
         }

@@ -1,5 +1,7 @@
-//! How long a project's job waits while another one has all slots, with jobs of a second, and as many
-//! more in the queue as it may have, at the highest priority; beside the same job on an idle farm.
+//! Measures scheduling fairness between projects.
+//!
+//! One project fills all slots and its whole queue quota with one-second jobs at the highest
+//! priority. The latency of another project's job is compared with its latency on an idle farm.
 
 use std::fs;
 use std::path::Path;
@@ -15,12 +17,12 @@ use crate::report;
 
 const SLOTS: u32 = 4;
 const TRIES: usize = 20;
-/// Of one run of the busy project.
+/// Number of matrix job definitions in each run of the busy project.
 const KEYS: u32 = 20;
 const LEGS: u32 = 250;
 
 pub(crate) fn measure(program: &Path, scratch: &Path) -> anyhow::Result<()> {
-    // A Unix socket's path is short.
+    // Unix socket paths are limited to 108 bytes, and the scratch directory's path may be longer.
     let sockets = tempfile::tempdir()?;
     let at = format!("unix:{}/farm", sockets.path().display());
     let _coordinator = process(program, &["coordinator", "--listen", &at], scratch, "turns")?;

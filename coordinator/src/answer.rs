@@ -1,4 +1,4 @@
-//! What the methods of all services answer with.
+//! Result types and error constructors shared by all gRPC services.
 
 use std::fmt::Display;
 use std::pin::Pin;
@@ -6,28 +6,28 @@ use std::pin::Pin;
 use tokio_stream::Stream;
 use tonic::{Response, Status};
 
-/// What a method answers with.
+/// The result of a unary gRPC method.
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
 
-/// What a streaming method answers with.
+/// The response stream of a server-streaming gRPC method.
 pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The caller's mistake, with its causes.
+/// `INVALID_ARGUMENT`, with the error's whole chain of causes in the message.
 pub(crate) fn invalid(why: impl Display) -> Status {
     Status::invalid_argument(format!("{why:#}"))
 }
 
-/// What cannot be done as things stand.
+/// `FAILED_PRECONDITION`: the request is valid, but the current state does not allow it.
 pub(crate) fn refused(why: impl Into<String>) -> Status {
     Status::failed_precondition(why)
 }
 
-/// The farm's own failure.
+/// `INTERNAL`: a failure of the farm, not of the caller.
 pub(crate) fn internal(error: impl Display) -> Status {
     Status::internal(error.to_string())
 }
 
-/// To whoever waits for something while the coordinator stops.
+/// `UNAVAILABLE`, for requests that are still pending when the coordinator shuts down.
 pub(crate) fn stops() -> Status {
     Status::unavailable("the coordinator is shutting down")
 }

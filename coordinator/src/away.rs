@@ -1,9 +1,8 @@
-//! Retires agents that went away without a word: a spot machine that was taken, a pod
-//! that has another name the next time. Nobody else would, and a table that is full of
-//! them takes no new agent.
+//! Retires agents that disappeared without deregistering, such as reclaimed spot machines and
+//! replaced pods. Otherwise they would fill the agent table and block new registrations.
 //!
-//! One that comes back all the same is told to register, and is then as good as any. The
-//! time counts in the leader's memory: a new leader begins anew.
+//! A retired agent that returns simply registers again. The timers live in the leader's memory and
+//! restart after a change of leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,17 +16,17 @@ use tokio_util::sync::CancellationToken;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
 
-/// How long one is waited for that said that its machine goes, at most.
+/// Upper bound on the timeout for an agent that announced its machine's shutdown.
 const LEAVING: Duration = Duration::from_secs(300);
-/// How often is looked, at most and at least.
+/// Upper bound on the interval between checks.
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 const PERIOD_MIN: Duration = Duration::from_millis(100);
-/// Most agents that one look retires; the others are found by the next.
+/// Maximum number of agents retired per check. The next check handles the rest.
 const AGENTS_MAX: usize = 100;
 
 type Known = (AgentId, Incarnation);
 
-/// Runs until `stop`. `patience`: how long an agent may be away.
+/// Retires agents that have been disconnected for longer than `timeout`, until `stop` is cancelled.
 pub(crate) async fn run(
     replica: Replica,
     sessions: Arc<Sessions>,
@@ -46,9 +45,10 @@ pub(crate) async fn run(
             away.overdue(Instant::now(), &replica.view(), &sessions.connected(), patience);
         for (agent, incarnation) in overdue.into_iter().take(AGENTS_MAX) {
             match replica.propose(Proposal::RetireAgent { agent, incarnation }).await {
-                // One that came meanwhile hears of it when it connects again.
+                // Close any session that the agent opened in the meantime. On reconnecting, the
+                // agent is required to register again.
                 Ok(_) => sessions.registered(agent, incarnation.next()),
-                // The next look sees what came of it.
+                // The next check retries if necessary.
                 Err(error) => tracing::debug!(%agent, %error, "cannot retire a disconnected agent"),
             }
         }
@@ -56,15 +56,15 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Since when which agents are away.
+/// Tracks since when each agent has been disconnected.
 #[derive(Debug, Default)]
 struct Away {
     since: BTreeMap<Known, Instant>,
 }
 
 impl Away {
-    /// Takes in who is away now, and answers who has been for long enough. Whoever holds a
-    /// lease is waited for until that is over.
+    /// Updates the timers and returns the agents that have exceeded `timeout`. An agent's timer
+    /// starts only once it holds no leases.
     fn overdue(
         &mut self,
         now: Instant,

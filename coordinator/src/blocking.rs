@@ -1,19 +1,18 @@
-//! Work that blocks on the disk or computes for long, off the async threads.
+//! Runs blocking I/O and long computations outside the async runtime's worker threads.
 
 use std::panic::resume_unwind;
 use std::thread;
 
 use tonic::Status;
 
-/// How far a thread that computes for long gives way to all others: these get nine parts of ten of a
-/// processor that both want.
+/// Nice value for long computations. Under contention, other threads get about 90% of the CPU.
 const GIVES_WAY: i32 = 10;
 
-/// Runs `work` on a thread that may block.
+/// Runs `work` on the blocking thread pool.
 ///
 /// # Errors
 ///
-/// INTERNAL where it panicked, or the process is stopping.
+/// `INTERNAL` if `work` panics or the process is shutting down.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
@@ -21,14 +20,15 @@ pub(crate) async fn blocking<T: Send + 'static>(
     done.map_err(|error| Status::internal(format!("internal task did not finish: {error}")))
 }
 
-/// Computes on a thread that gives way to all others, so that who asks for much holds up nobody
-/// else. Blocks.
+/// Runs `compute` on a low-priority thread, so that an expensive request does not delay others.
+/// Blocks until `compute` returns.
 pub(crate) fn giving_way<T: Send>(compute: impl FnOnce() -> T + Send) -> T {
     let mut compute = Some(compute);
     let computed = thread::scope(|scope| {
         let compute = &mut compute;
         let give_way = move || {
-            // It is this thread's alone. Where that is barred, it computes all the same.
+            // The nice value applies only to this thread. If the call is not permitted, continue at
+            // normal priority.
             let _ = rustix::process::nice(GIVES_WAY);
             compute.take().map(|compute| compute())
         };
@@ -39,7 +39,7 @@ pub(crate) fn giving_way<T: Send>(compute: impl FnOnce() -> T + Send) -> T {
     match (computed, compute) {
         (Some(Ok(Some(computed))), _) => computed,
         (Some(Err(panic)), _) => resume_unwind(panic),
-        // There can be no more threads.
+        // The thread could not be spawned, so compute on this one.
         (_, compute) => compute.expect("no thread took it")(),
     }
 }

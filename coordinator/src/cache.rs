@@ -1,11 +1,11 @@
-//! A small cache bounded by weight, least recently used out first.
+//! A thread-safe LRU cache, bounded by the total weight of its entries.
 
 use std::hash::Hash;
 
 use lru::LruCache;
 use parking_lot::Mutex;
 
-/// Values by key. Shared; every call is short.
+/// An LRU cache that can be shared between threads. Every call holds the lock only briefly.
 #[derive(Debug)]
 pub(crate) struct Cache<K: Hash + Eq, V> {
     inner: Mutex<Inner<K, V>>,
@@ -16,12 +16,12 @@ pub(crate) struct Cache<K: Hash + Eq, V> {
 struct Inner<K: Hash + Eq, V> {
     /// Each value with its weight.
     entries: LruCache<K, (V, usize)>,
-    /// Of all weights.
+    /// Total weight of all entries.
     sum: usize,
 }
 
 impl<K: Hash + Eq, V: Clone> Cache<K, V> {
-    /// Holds values whose weights sum up to `weight_max` at most.
+    /// Creates a cache whose entries weigh at most `weight_max` in total.
     pub(crate) fn new(weight_max: usize) -> Self {
         Self { inner: Mutex::new(Inner { entries: LruCache::unbounded(), sum: 0 }), weight_max }
     }
@@ -30,7 +30,8 @@ impl<K: Hash + Eq, V: Clone> Cache<K, V> {
         self.inner.lock().entries.get(key).map(|(value, _)| value.clone())
     }
 
-    /// What weighs more than the cache holds is not kept.
+    /// Inserts a value and evicts the least recently used entries as needed. A value heavier than
+    /// `weight_max` is not stored.
     pub(crate) fn insert(&self, key: K, value: V, weight: usize) {
         if weight > self.weight_max {
             return;

@@ -1,8 +1,8 @@
-//! Who waits here for the decision on a claim.
+//! Tracks the requests that are waiting for the decision on a step cache claim.
 //!
-//! A waiter registers before its claim is proposed, so that no decision can pass
-//! between proposal and wait. The claim itself is in the replicated state: what is lost
-//! here is asked again.
+//! A waiter registers before its claim is proposed, so that it cannot miss the decision. The claims
+//! themselves are in the replicated state. If this in-memory table is lost, agents simply repeat
+//! their requests.
 
 use std::collections::BTreeMap;
 
@@ -11,31 +11,33 @@ use steading_core::Lease;
 use steading_model::{Digest, ProjectName};
 use tokio::sync::oneshot;
 
-/// How a wait ended.
+/// The outcome of waiting for a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// The claim is granted to the lease that waited.
+    /// The waiter now holds the claim and must run the step.
     Build,
-    /// Its result is in the action cache.
+    /// The claim's holder published its result to the action cache.
     Published,
-    /// It ended with an exit code other than zero.
+    /// The holder's step exited with a non-zero code. The digest refers to the failure's details.
     Failed(Digest),
-    /// The lease that waited is no more.
+    /// The waiter's lease has ended.
     LeaseEnded,
-    /// What happened was missed: ask again.
+    /// The waiter must repeat its request, because the claim was abandoned or the decision was
+    /// missed.
     AskAgain,
 }
 
-/// One wait: a lease, and the action in its scope.
+/// Identifies a wait by lease, cache scope and action digest.
 pub(crate) type Wait = (Lease, ProjectName, Digest);
 
-/// By lease, so that the end of one costs nothing to the others.
+/// Grouped by lease, so that ending a lease does not scan other leases' waits.
 type Waiting = BTreeMap<Lease, BTreeMap<(ProjectName, Digest), Vec<oneshot::Sender<Decision>>>>;
 
-/// Everyone who waits at this coordinator. Bounded by the claims in the state.
+/// All claim waiters on this coordinator. Bounded by the number of claims in the state.
 #[derive(Debug, Default)]
 pub(crate) struct Claims {
-    /// A second call for the same wait (after a broken connection) joins the first.
+    /// A repeated request for the same wait, as after a broken connection, is added beside the
+    /// first.
     waiting: Mutex<Waiting>,
 }
 
@@ -50,7 +52,7 @@ impl Claims {
         receiver
     }
 
-    /// Tells one wait how it ended.
+    /// Sends the decision to every request registered for this wait.
     pub(crate) fn decide(&self, (lease, scope, action): &Wait, decision: Decision) {
         let senders = {
             let mut waiting = self.waiting.lock();
@@ -64,12 +66,12 @@ impl Claims {
             senders
         };
         for sender in senders.into_iter().flatten() {
-            // Gone: its caller asks again over another connection.
+            // If the receiver is gone, the agent repeats its request on a new connection.
             let _ = sender.send(decision);
         }
     }
 
-    /// The caller went away: drops what nobody receives any more.
+    /// Removes this wait's senders whose receivers have been dropped.
     pub(crate) fn forget(&self, (lease, scope, action): &Wait) {
         let mut waiting = self.waiting.lock();
         let Some(of_lease) = waiting.get_mut(lease) else {
@@ -87,16 +89,16 @@ impl Claims {
         }
     }
 
-    /// The lease is no more: whatever it waited for.
+    /// Ends all waits of a lease with `Decision::LeaseEnded`.
     pub(crate) fn lease_ended(&self, lease: Lease) {
         let ended = self.waiting.lock().remove(&lease);
         for sender in ended.into_iter().flatten().flat_map(|(_, senders)| senders) {
-            // Gone, as above.
+            // The receiver may already be gone.
             let _ = sender.send(Decision::LeaseEnded);
         }
     }
 
-    /// Everyone who waits, to compare with the state after effects were missed.
+    /// Lists all waits, so that they can be compared with the state after effects were missed.
     pub(crate) fn waits(&self) -> Vec<Wait> {
         let waiting = self.waiting.lock();
         let waits = waiting.iter().flat_map(|(lease, of_lease)| {

@@ -1,7 +1,14 @@
-//! The leader keeps the origin from growing for ever: it says what the roots are, and `steading_cas` does the rest.
+//! Garbage collection of the object store. The leader gathers the GC roots, and `steading_cas`
+//! marks and deletes the blobs.
 //!
-//! Roots: what the runs of the state name ([`needed`]), their kept logs and pinned actions, the runners of bridges, the payloads of events, releases, and
-//! the entries of `actions/cache`. Whoever gives blobs another kind of name adds it to [`Collector::roots`].
+//! The roots are:
+//!
+//! - the blobs that retained runs refer to (see `gc_roots`)
+//! - those runs' logs of lost attempts and pinned actions
+//! - the runners of bridges, event payloads and releases
+//! - the entries of `actions/cache`
+//!
+//! A feature that refers to blobs in a new way must add its roots in `GarbageCollector::roots`.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -27,31 +34,31 @@ use crate::replica::Replica;
 use crate::run_objects::{LOGS, PINS};
 use crate::{kept_logs, needed, pins, takeover};
 
-/// Between two looks whether a pass is due, and before the first one.
+/// Interval between checks for a due collection, and the delay before the first check.
 const PERIOD: Duration = Duration::from_secs(3_600);
 
-/// Runs, or objects, that are read at once.
+/// Maximum number of runs or objects that are read concurrently.
 const READS_AT_ONCE: usize = 16;
 
 type Roots = BTreeMap<Space, BTreeSet<Root>>;
 
-/// The collector, and the `Cache` service. Clones share it.
+/// The garbage collector, which also implements the `Cache` gRPC service. Clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct Collector {
     pub(crate) replica: Replica,
     pub(crate) leadership: Leadership,
     pub(crate) documents: Arc<Documents>,
     pub(crate) caches: Caches,
-    /// Where the group keeps what is no blob.
+    /// The store for the cluster's named objects, as opposed to blobs.
     pub(crate) objects: Origin,
     pub(crate) results_kept: Duration,
-    /// Held during a pass that marks.
+    /// Locked during any pass that marks reachable blobs.
     pub(crate) busy: Arc<Mutex<()>>,
     /// Held exclusively while the blobs of a deleted run are erased. A job's completion holds it
     /// shared, from the check that the job's logs exist until the state refers to them. The value is
     /// the time at which the last erasure ended.
     pub(crate) erasing: Arc<RwLock<Timestamp>>,
-    /// In which term the last pass that was to delete failed, and why.
+    /// The Raft term and error message of the last collection, if it failed.
     pub(crate) failed: Arc<parking_lot::Mutex<Option<(u64, String)>>>,
 }
 
@@ -119,7 +126,8 @@ impl v1::cache_server::Cache for Collector {
 }
 
 impl Collector {
-    /// Has small blobs packed once all coordinators can read that; and collects once a day, if it is to.
+    /// Enables packing of small blobs once the feature level supports packs. If `collects` is set,
+    /// also collects garbage once a day while this replica is the leader.
     pub(crate) async fn run(self, origin: Origin, collects: bool) -> anyhow::Result<()> {
         let is_known = |_: &_| self.replica.view().feature_level() >= LEVEL_FOURTH;
         let mut is_to_pack = self.replica.changes().wait_for(is_known).await.is_ok();
@@ -147,7 +155,8 @@ impl Collector {
         }
     }
 
-    /// What it found, and how long it is until one can delete. `if_due`: else it does nothing.
+    /// Runs one pass. Returns statistics for each cache namespace, and the time until the next pass
+    /// may delete blobs. With `if_due`, the pass is skipped unless that time has come.
     async fn pass(
         &self,
         purpose: Purpose,
@@ -207,7 +216,8 @@ impl Collector {
         done
     }
 
-    /// Of this term alone: since an earlier one, another leader may have collected.
+    /// Returns the error of the last collection. An error from an earlier term is ignored, because
+    /// another leader may have collected since then.
     pub(crate) fn error(&self) -> Option<String> {
         let (term, why) = self.failed.lock().clone()?;
         (term == self.term()).then_some(why)
@@ -224,7 +234,8 @@ impl Collector {
         self.check_alone(origin).await
     }
 
-    /// No faults: both pass, and `stead status` tells of them anyway.
+    /// Fails if the feature level is too low for garbage collection, or if the farm is paused after
+    /// a restore. Both conditions are temporary, and `stead status` already reports them.
     fn check_ready(&self) -> Result<(), Status> {
         if self.replica.view().feature_level() < LEVEL_FOURTH {
             return Err(Status::failed_precondition(
@@ -241,7 +252,7 @@ impl Collector {
         Ok(())
     }
 
-    /// Whoever else puts blobs there has roots that are not known here.
+    /// Fails if another farm uses the object store, because that farm's GC roots are unknown here.
     async fn check_alone(&self, origin: &Origin) -> Result<(), Status> {
         let own = self.replica.cluster_id();
         for name in origin.list_objects(&["clusters"]).await?.into_iter().map(|it| it.name) {
@@ -263,7 +274,7 @@ impl Collector {
         let mut roots = Roots::new();
         let mut add = |space, all: Vec<Root>| roots.entry(space).or_default().extend(all);
         let mut entries = self.caches.roots().await?;
-        // After them: who saved one had a project before.
+        // Read the projects after the entries, so that the project of every listed entry is known.
         self.replica.read_barrier().await?;
         let projects = projects(&self.replica.view());
         entries.retain(|(space, _)| projects.contains(space));
@@ -304,7 +315,8 @@ impl Collector {
         Ok(roots)
     }
 
-    /// An object `CLUSTER.RUN/NAME`, if the run is known: also of the cluster that this one goes on from.
+    /// Reads the object `CLUSTER.RUN/NAME` if the run is still in the state. The cluster ID is
+    /// ignored, so objects from before a restore are included.
     async fn read_of_run(
         &self,
         state: &State,
@@ -338,7 +350,8 @@ impl Collector {
     }
 }
 
-/// The caches of those that were removed go; their runs keep what they need until they are retired.
+/// Returns the cache namespaces whose cache entries are kept. A removed project loses its cache
+/// entries, but its runs keep their blobs until retention deletes the runs.
 fn projects(state: &State) -> BTreeSet<Space> {
     state
         .projects()
@@ -348,7 +361,10 @@ fn projects(state: &State) -> BTreeSet<Space> {
         .collect()
 }
 
-/// `kept`: what no eviction takes; all, where that is not known. Blocks.
+/// Counts or verifies the blobs in the local store of a farm without an object store. Blocks.
+///
+/// `kept` returns the blobs that are protected from eviction. If it returns `None`, every absent
+/// blob counts as missing rather than evicted.
 fn survey_store(
     front: &Front,
     purpose: Purpose,

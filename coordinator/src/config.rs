@@ -13,13 +13,15 @@ use steading_proto::forge::Url;
 use steading_proto::tls;
 use tonic::codegen::http::Uri;
 
-/// Smallest segment of the write-ahead log, bytes. One is made larger where a frame needs that.
+/// Minimum size of a write-ahead log segment, in bytes. A segment grows beyond its configured size
+/// if a single frame requires it.
 const SEGMENT_BYTES_MIN: u64 = 128 << 10;
-/// Largest segment, bytes: it is preallocated, and a start reads the last one whole.
+/// Maximum size of a segment, in bytes. Segments are preallocated, and startup reads the last
+/// segment in full.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Largest ballast, bytes.
+/// Maximum size of the ballast file, in bytes.
 const BALLAST_BYTES_MAX: u64 = 16 << 30;
-/// Smallest store that can hold one run's source and results, bytes.
+/// Minimum store size, in bytes: enough for one run's source and results.
 const STORE_BYTES_MIN: u64 = 64 << 20;
 
 /// The coordinator's configuration file (JSON).
@@ -145,18 +147,18 @@ pub struct Config {
     /// could arrive late and overwrite the final status, so this value should cover the longest
     /// such delay.
     pub status_in_doubt_ms: u64,
-    /// It is a person's own machine, with one run at a time.
+    /// Set by `stead run`, which executes a single run on the user's own machine.
     #[serde(skip)]
     pub alone: Option<Alone>,
-    /// There, so many slots of its one agent are given out only while jobs are short.
+    /// For `stead run`: the number of its agent's slots that are used only while jobs are short.
     #[serde(skip)]
     pub slots_for_short_jobs: u32,
-    /// The newest feature level that this version knows. No setting, but what the program is.
+    /// The highest feature level that this binary supports. Not a user setting.
     #[serde(skip)]
     pub feature_level: u32,
 }
 
-/// The files of a CA, PEM.
+/// Paths to the PEM files of a user-provided certificate authority.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GivenCa {
@@ -167,7 +169,7 @@ pub struct GivenCa {
     pub key: PathBuf,
 }
 
-/// Where the pools of a farm are.
+/// The Kubernetes cluster and namespace in which the farm's agent pools run.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PoolsSetting {
@@ -185,11 +187,12 @@ pub struct PoolsSetting {
 }
 
 impl PoolsSetting {
-    /// `HOST:PORT` of the API server.
+    /// Returns the API server's `HOST:PORT`.
     ///
     /// # Errors
     ///
-    /// The setting makes no sense, or names no server outside of a cluster.
+    /// The namespace or URL is invalid, or no server is set and the coordinator is not running in a
+    /// pod.
     pub(crate) fn authority(&self) -> anyhow::Result<String> {
         let namespace = &self.namespace;
         ensure!(
@@ -209,7 +212,7 @@ impl PoolsSetting {
     }
 }
 
-/// Where blobs are durable: exactly one of `directory` and `bucket`.
+/// The location of an object store. Exactly one of `directory` and `bucket` must be set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ObjectStore {
@@ -226,7 +229,7 @@ pub struct ObjectStore {
 }
 
 impl ObjectStore {
-    /// Of what a person writes: a directory, or `gs://NAME/PREFIX` or `s3://NAME/PREFIX`.
+    /// Parses a location given by a user: a directory, `gs://NAME/PREFIX` or `s3://NAME/PREFIX`.
     pub fn from_text(text: &str) -> Self {
         match text.split_once("://") {
             Some((scheme, rest)) => {
@@ -255,7 +258,7 @@ impl ObjectStore {
         }
     }
 
-    /// Opens it. Blocks.
+    /// Opens the object store. Blocks on I/O.
     pub(crate) fn open(&self) -> Result<Origin, OriginError> {
         match (&self.directory, &self.bucket) {
             (Some(dir), _) => Origin::directory(dir),
@@ -271,7 +274,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The defaults, for this data directory.
+    /// The default configuration with the given data directory.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Self {
             data_dir: data_dir.into(),
@@ -285,7 +288,7 @@ impl Config {
             disk_low_bytes: None,
             ballast_bytes: 64 << 20,
             agent_away_ms: 3_600_000,
-            // A day, as GitHub gives a job that waits for a runner of one's own.
+            // One day, the time that GitHub lets a job wait for a self-hosted runner.
             unplaceable_ms: 24 * 3_600_000,
             object_store: None,
             results_kept_ms: 30 * 86_400_000,
@@ -312,18 +315,17 @@ impl Config {
         }
     }
 
-    /// Whether other coordinators can have what this one takes. Without it a coordinator
-    /// stays alone.
+    /// Whether an object store is configured. Without one, no other coordinator can join.
     pub const fn shares_origin(&self) -> bool {
         self.object_store.is_some()
     }
 
-    /// Reads and checks a configuration file. `data_dir`: in place of the one that it may name.
+    /// Reads and validates a configuration file. `data_dir` overrides the file's setting.
     ///
     /// # Errors
     ///
-    /// The file cannot be read, is no JSON object of this shape, or has a value
-    /// outside its bounds; each says which and what is wanted.
+    /// The file cannot be read or parsed, or a value is invalid. The message names the setting and
+    /// the expected values.
     pub fn load(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
         let text = steading_base::read_text_file(path)
             .with_context(|| format!("cannot read config file `{}`", path.display()))?;
@@ -336,11 +338,11 @@ impl Config {
         Ok(config)
     }
 
-    /// Checks every bound.
+    /// Validates every setting.
     ///
     /// # Errors
     ///
-    /// The first value outside its bounds.
+    /// The first invalid setting.
     pub fn validate(&self) -> anyhow::Result<()> {
         if self.data_dir.as_os_str().is_empty() {
             bail!("`data_dir` is missing or empty: expected a directory");
@@ -400,7 +402,7 @@ impl Config {
         }
         self.pools.as_ref().map(PoolsSetting::authority).transpose()?;
         within("ballast_bytes", self.ballast_bytes, 0, BALLAST_BYTES_MAX)?;
-        // A result's date is renewed once a day.
+        // A result's last-use time is refreshed only once a day.
         within("results_kept_ms", self.results_kept_ms, 2 * 86_400_000, u64::MAX)?;
         within("agent_away_ms", self.agent_away_ms, 1, u64::MAX)?;
         within("unplaceable_ms", self.unplaceable_ms, 1, u64::MAX)?;
@@ -410,11 +412,12 @@ impl Config {
     }
 }
 
-/// Whether this can be what tokens have as `iss`.
+/// Checks that `url` is a valid OIDC issuer, the `iss` claim of a token.
 ///
 /// # Errors
 ///
-/// What is wanted instead.
+/// The URL has a query, fragment or credentials, or is not HTTPS. HTTP is allowed for loopback
+/// hosts.
 pub(crate) fn check_issuer(url: &str) -> anyhow::Result<()> {
     let uri: Uri = url.parse().unwrap_or_default();
     let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
@@ -426,7 +429,7 @@ pub(crate) fn check_issuer(url: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether it may be a part of a host's name.
+/// Whether `text` is non-empty and has only the characters allowed in a DNS label.
 pub(crate) fn is_label(text: &str) -> bool {
     let is_allowed = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-';
     !text.is_empty() && text.bytes().all(is_allowed)

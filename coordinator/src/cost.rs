@@ -1,5 +1,8 @@
-//! The `Costs` service. The state counts how long attempts hold slots; how
-//! many slots are there only the leader knows, who adds that up, and proposes the sums now and then.
+//! The `Costs` gRPC service, which reports monthly costs.
+//!
+//! The state machine records how long attempts occupy slots. Only the leader sees which agents are
+//! connected, so it samples the available slots and periodically proposes the totals. The
+//! difference is idle time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,18 +27,19 @@ use crate::prices::Prices;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
 
-/// How often the slots are counted.
+/// Interval between samples of the connected agents' slots.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
 
-/// How often the sums are proposed, and so how much idle time a leader takes along when it ends.
+/// Interval between proposals of the totals. A leader that stops loses up to this much recorded
+/// idle time.
 const RECORD_PERIOD: Duration = Duration::from_secs(300);
 
-/// Answers what a month cost, and counts the slots. Clones share the sums.
+/// Serves cost reports and samples available slots. Clones share the pending totals.
 #[derive(Clone, Debug)]
 pub(crate) struct CostsService {
     pub(crate) prices: Arc<Prices>,
     replica: Replica,
-    /// Milliseconds of slots by pool that were not proposed yet.
+    /// Slot-milliseconds per pool that have not been proposed yet.
     unrecorded: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
@@ -57,7 +61,7 @@ impl Costs for CostsService {
         let capped = self.prices.monthly_caps.keys();
         let capped = capped.filter(|project| access::may_read(&state, &caller, project));
         cost.caps = capped.filter_map(|project| self.prices.cap(&state, project, &month)).collect();
-        // What is idle tells what all others took.
+        // Idle time reveals the usage of other projects, so it requires read access to all of them.
         cost.idle.retain(|_| access::may_read(&state, &caller, steading_core::ANY));
         Ok(Response::new(cost))
     }
@@ -68,11 +72,12 @@ impl CostsService {
         Self { prices: Arc::new(Prices::of(config)), replica, unrecorded: Arc::default() }
     }
 
-    /// Counts the slots of connected agents while this replica leads. Until `stop`.
+    /// Samples the slots of connected agents while this coordinator leads, until `stop` is
+    /// cancelled.
     ///
     /// # Errors
     ///
-    /// None.
+    /// Never fails.
     pub(crate) async fn count_slots(
         self,
         sessions: Arc<Sessions>,
@@ -101,7 +106,8 @@ impl CostsService {
         Ok(())
     }
 
-    /// Proposes the sums once: where nobody knows what came of it, a second time might count them twice.
+    /// Proposes the pending totals. A failed proposal is not retried, because it may have been
+    /// applied and would then count twice.
     async fn record(&self) {
         let slot_ms_by_pool = std::mem::take(&mut *self.unrecorded.lock());
         if !slot_ms_by_pool.is_empty()

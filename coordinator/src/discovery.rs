@@ -39,34 +39,36 @@ use crate::takeover;
 const FOUNDER: [&str; 2] = ["discovery", "founder"];
 const WAY_IN: [&str; 2] = ["discovery", "way-in"];
 
-/// How long a new farm may take to be there. Who gives up says why, and is started again.
+/// How long to wait for a new farm's discovery record. On timeout, the coordinator exits with an
+/// explanation and is expected to be restarted.
 const FOUNDED_MAX: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
 
-/// How often the leader looks whether others still get in.
+/// How often the leader checks that the discovery record is up to date.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// How long a way in is tried before it is read again, and how many are tried.
+/// How long a joining coordinator tries one discovery record before reading the record again.
 const TRIED: Duration = Duration::from_secs(5);
 pub(crate) const WAYS_MAX: usize = 16;
 
-/// How long a token is good, and for how many coordinators.
+/// Lifetime of the join token in the discovery record.
 const TOKEN_MS: u64 = 24 * 3_600_000;
 const TOKEN_USES: u32 = 64;
 
-/// How a coordinator joins the others.
+/// The content of the `way-in` object: everything that a coordinator needs to join the farm.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WayIn {
     pub(crate) endpoints: Vec<String>,
-    /// None where the farm knows its members without certificates.
+    /// `None` if the farm does not use TLS.
     pub(crate) token: Option<String>,
 }
 
-/// How an empty directory joins the farm that is there; none: it founds the farm.
+/// Finds the farm for a coordinator with an empty data directory. Returns `None` if this
+/// coordinator must create the farm.
 ///
 /// # Errors
 ///
-/// The object store does not answer, or the farm never came.
+/// The object store is unreachable, or no discovery record appears in time.
 pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Option<WayIn>> {
     let name = storage_id(data_dir).context("cannot assign an id to the data directory")?;
     if origin.list_objects(&["clusters"]).await?.is_empty() {
@@ -102,7 +104,8 @@ pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Opt
     )
 }
 
-/// The way in, once it names others than these. The caller bounds the wait.
+/// Waits until the discovery record lists an endpoint that is not in `tried`. The caller must apply
+/// a timeout.
 pub(crate) async fn beyond(origin: &Origin, tried: &[String]) -> WayIn {
     loop {
         tokio::time::sleep(TRIED).await;
@@ -115,41 +118,44 @@ pub(crate) async fn beyond(origin: &Origin, tried: &[String]) -> WayIn {
     }
 }
 
-/// A coordinator that has a farm already founds none, and no other one does where its blobs will be.
+/// Writes the `founder` object for an existing farm, so that no other coordinator creates a second
+/// farm in the same object store.
 ///
 /// # Errors
 ///
-/// The object store does not answer.
+/// The object store is unreachable.
 pub(crate) async fn claim(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
     let name = storage_id(data_dir).context("cannot assign an id to the data directory")?;
-    // Whether it is another's, is found out where the farm's origin is looked at. It is read first: a
-    // store that is full keeps no member from starting.
+    // Read before writing, so that a full object store does not prevent a member from starting. The
+    // `object_store_health` module checks whether the store belongs to another farm.
     if origin.object(&FOUNDER).await?.is_none() {
         origin.create_object(&FOUNDER, name.into()).await?;
     }
     Ok(())
 }
 
-/// Nobody finds the farm that was there: who looks waits for the next one.
+/// Deletes the discovery record, so that new coordinators wait for the next farm instead of joining
+/// the old one.
 ///
 /// # Errors
 ///
-/// The object store does not answer.
+/// The object store is unreachable.
 pub(crate) async fn close(origin: &Origin) -> anyhow::Result<()> {
     Ok(origin.remove_object(&WAY_IN).await?)
 }
 
-/// As long as this replica leads, others find their way in. Until it is dropped.
+/// Keeps the discovery record up to date while this replica is the leader. Runs until the future is
+/// dropped.
 ///
 /// # Errors
 ///
-/// None: what fails is tried again.
+/// Never fails. A failed update is logged and retried.
 pub(crate) async fn keep(origin: Origin, secured: Secured, replica: Replica) -> anyhow::Result<()> {
     let (mut ticks, mut made) = (interval(PERIOD), None);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        // Until it has said where it is, it has no certificate either.
+        // The replica has no certificate until its address is recorded in the state.
         let is_known = replica.view().replica(replica.id()).is_some();
         let leads = replica.standing().borrow().leads;
         if leads
@@ -165,8 +171,8 @@ pub(crate) async fn keep(origin: Origin, secured: Secured, replica: Replica) -> 
     }
 }
 
-/// Makes true what is in the object store. `made`: the last token of this coordinator, so that a store
-/// that takes nothing does not cost a token each time.
+/// Rewrites the discovery record if it is outdated. `made` caches the last token that this
+/// coordinator created, so that failing writes do not create a new token on every attempt.
 async fn renew(
     origin: &Origin,
     secured: &Secured,
@@ -199,14 +205,15 @@ async fn renew(
     };
     let new = WayIn { endpoints, token };
     if there.as_ref() != Some(&new) {
-        // If so it is about to end: nobody is to join it instead of the restored farm.
+        // If a restored farm has taken over, this farm is about to stop and must not attract new
+        // members.
         takeover::check(origin, replica.cluster_id()).await?;
         origin.put_object(&WAY_IN, serde_json::to_vec(&new)?.into()).await?;
     }
     Ok(())
 }
 
-/// Whether a token lasts for a while yet.
+/// Whether the token has more than half of its lifetime and uses left.
 fn is_good(state: &State, token: &str) -> bool {
     let Ok(token) = token.parse::<JoinToken>() else { return false };
     let row = state.token(&token.id);
@@ -224,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_token_ages_on_an_idle_farm_and_by_a_clock_that_was_ahead() {
-        // Hours from now: when it was made, and when something last happened.
+        // Hours relative to now: the creation of the token, and the last applied proposal.
         for (made, last, want) in [(-11, -11, true), (-13, -13, false), (0, 13, false)] {
             let mut state = State::default();
             for (id, hours) in [("way", made), ("other", last)] {

@@ -1,9 +1,11 @@
-//! How full the coordinator's disk is, and what follows.
+//! Monitors the free space on the coordinator's disk.
 //!
-//! A leader on a full disk keeps its lead and takes nothing, which stops the whole group.
-//! So one that runs low hands its lead away and refuses submissions, and one that is about
-//! to fail stops by itself, cleanly, before a write does it. A file that holds nothing is
-//! kept meanwhile: when it is removed, a stopped coordinator can start and compact its log.
+//! A leader with a full disk would stay the leader but accept no writes, which stalls the whole
+//! cluster. A coordinator that is low on space therefore transfers leadership and rejects
+//! submissions. At the critical threshold, the coordinator stops cleanly before a write fails.
+//!
+//! A preallocated ballast file reserves space. Deleting the ballast lets a coordinator start on a
+//! full disk and compact its log.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -22,45 +24,48 @@ use tonic::Status;
 use crate::blocking::blocking;
 use crate::replica::{Bar, Replica};
 
-/// Low: less than this part of the disk is free, in hundredths.
+/// Space is low when less than this percentage of the disk is free.
 const LOW_PERCENT: u64 = 10;
-/// Above this the part does not matter, bytes: on a large disk a tenth is plenty.
+/// Upper limit for the low threshold, because a tenth of a large disk is more than enough.
 const LOW_BYTES_MAX: u64 = 4 << 30;
-/// Critical: less than this part is free, in hundredths.
+/// Space is critical when less than this percentage of the disk is free.
 const CRITICAL_PERCENT: u64 = 2;
-/// As for low, bytes.
+/// Upper limit for the critical threshold.
 const CRITICAL_BYTES_MAX: u64 = 512 << 20;
-/// What is critical where low is configured, as a part of it.
+/// If the low threshold is configured, the critical threshold is the low threshold divided by this
+/// value.
 const CRITICAL_OF_LOW: u64 = 8;
-/// What has to be free besides, before a disk that was low is so no more: a part of low.
-/// Else leadership would come and go with every blob.
+/// Hysteresis: a low disk recovers once its free space exceeds the low threshold by
+/// `low / RECOVERED_OF_LOW`. Otherwise leadership could move with every blob written or evicted.
 const RECOVERED_OF_LOW: u64 = 4;
-/// Where the store's bound is more than fits until the disk is low: the part of that which blobs get, in hundredths.
+/// The percentage of the space above the low threshold that blobs may use, if the configured store
+/// size does not fit on the disk.
 const STORE_PERCENT: u64 = 75;
 /// The share of the space above the low mark that live logs may take, in percent. With
 /// [`STORE_PERCENT`], it leaves space for the Raft log and the state.
 const LOGS_PERCENT: u64 = 15;
-/// So many more files must fit.
+/// Minimum number of free inodes.
 const FILES_MIN: u64 = 100;
-/// How often the task looks.
+/// Interval between disk checks.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long a coordinator that starts on a critical disk may try to compact.
+/// How long a coordinator that starts with critically low space may keep running to compact its
+/// log.
 const GRACE: Duration = Duration::from_secs(90);
 
 const BALLAST: &str = "ballast";
 
-/// How much room there is.
+/// The condition of the disk, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Room {
-    /// Every write may be the one that fails.
+    /// Any write may fail.
     Critical,
-    /// There may be room, but no file can be made.
+    /// Files cannot be created, even if space is free.
     Unwritable,
     Low,
     Enough,
 }
 
-/// Below which numbers of free bytes there is how much room.
+/// The free-space thresholds for a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Marks {
     low: u64,
@@ -68,7 +73,8 @@ pub(crate) struct Marks {
 }
 
 impl Marks {
-    /// For a disk of so many bytes. `low`: what the configuration says, if it does.
+    /// Computes the thresholds for a disk of `total` bytes. `low` is the configured low threshold,
+    /// if any.
     pub(crate) fn of(total: u64, low: Option<u64>) -> Self {
         let part = |percent: u64| total / 100 * percent;
         match low {
@@ -85,7 +91,7 @@ impl Marks {
         self.low.saturating_add(self.low / RECOVERED_OF_LOW)
     }
 
-    /// How much room there is now, which was `before`.
+    /// Classifies `free` bytes. The previous state, `before`, provides hysteresis.
     pub(crate) fn room(self, before: Room, free: u64) -> Room {
         if free < self.critical {
             Room::Critical
@@ -97,19 +103,20 @@ impl Marks {
     }
 }
 
-/// The disk of a data directory.
+/// Monitors the disk that holds a data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     dir: PathBuf,
-    /// Bytes; zero: nobody looks.
+    /// The configured low threshold, in bytes. Zero disables monitoring.
     low: Option<u64>,
     ballast_bytes: u64,
-    /// Why no file could be made when that was last tried.
+    /// The error of the last write test, if the test failed.
     fault: Arc<Mutex<Option<String>>>,
 }
 
 impl Disk {
-    /// `low` in bytes: zero is never low, none is a part of the disk.
+    /// `low` is the low threshold in bytes. Zero disables monitoring, and `None` derives the
+    /// threshold from the disk size.
     pub(crate) fn new(dir: &Path, low: Option<u64>, ballast_bytes: u64) -> Self {
         Self { dir: dir.to_owned(), low, ballast_bytes, fault: Arc::default() }
     }
@@ -120,7 +127,8 @@ impl Disk {
         Self::new(Path::new(""), Some(0), 0)
     }
 
-    /// How much room there is, and the free bytes. A disk that cannot be asked has enough.
+    /// Returns the disk state and the free bytes. If the file system cannot be queried, the space
+    /// counts as sufficient.
     fn look(&self, before: Room) -> (Room, u64) {
         match self.look_without(0, before) {
             (Room::Enough | Room::Low, free) if self.fault.lock().is_some() => {
@@ -130,15 +138,17 @@ impl Disk {
         }
     }
 
-    /// Tries to make files where all but the log lies: a write to that which fails ends the coordinator. Blocks.
+    /// Tests that the blob and job log directories are writable, and that enough inodes are free.
+    /// The Raft log needs no test, because a failed write to it stops the coordinator. Blocks.
     fn try_writing(&self) {
         let fault = ["cas/tmp", "logs"].map(|it| self.dir.join(it)).iter().find_map(|dir| {
             let error = steading_base::check_writable(dir).err();
-            // Whoever can connect could bring that about.
+            // Ignore file descriptor exhaustion, which any client could cause by opening
+            // connections.
             let error = error.filter(|it| it.raw_os_error() != Some(nix::libc::EMFILE))?;
             Some(format!("the coordinator cannot write to `{}`: {error}", dir.display()))
         });
-        // Some file systems count none.
+        // Some file systems report zero inodes.
         let is_short =
             statvfs(&self.dir).is_ok_and(|it| it.files() > 0 && it.files_available() < FILES_MIN);
         let short = || {
@@ -149,7 +159,7 @@ impl Disk {
         *self.fault.lock() = fault.or_else(short);
     }
 
-    /// The same as if so many bytes more were taken.
+    /// Returns the disk state and the free bytes as if `taken` more bytes were in use.
     fn look_without(&self, taken: u64, before: Room) -> (Room, u64) {
         if self.low == Some(0) {
             return (Room::Enough, u64::MAX);
@@ -168,21 +178,24 @@ impl Disk {
         }
     }
 
-    /// Its size, and its marks; none where nobody looks.
+    /// Returns the disk's size and thresholds, or `None` if monitoring is disabled or the disk
+    /// cannot be queried.
     fn marks(&self) -> Option<(u64, Marks)> {
         let stat = statvfs(&self.dir).ok().filter(|it| self.low != Some(0) && it.blocks() > 0)?;
         let total = stat.blocks() * stat.fragment_size();
         Some((total, Marks::of(total, self.low)))
     }
 
-    /// What blobs leave free, bytes: no upload is to stop the coordinator.
+    /// The number of bytes that the blob store must leave free, so that an upload cannot stop the
+    /// coordinator.
     pub(crate) fn left_by_blobs(&self) -> u64 {
         self.marks().map_or(0, |(_, it)| it.critical.saturating_add(it.critical / 2))
     }
 
-    /// The store's bound, bytes. One that the disk cannot hold would never be reached, so that nothing would go.
+    /// Returns the blob store's size limit in bytes, lowered if the disk is too small. A limit that
+    /// exceeds the disk would never trigger eviction.
     pub(crate) fn bound_of_store(&self, configured: u64) -> u64 {
-        // At least a tenth, where the mark is beyond all reason.
+        // Allow at least a tenth of the disk, in case the low threshold is unreasonably large.
         let room = self.marks().map(|(total, it)| total.saturating_sub(it.low).max(total / 10));
         let Some(room) = room.filter(|room| configured > *room) else { return configured };
         let bytes = room / 100 * STORE_PERCENT;
@@ -207,7 +220,8 @@ impl Disk {
         self.marks().map_or(u64::MAX, spare)
     }
 
-    /// What is wrong with another folder's disk, whose room is judged by the same marks. Blocks.
+    /// Describes the problem, if the disk that holds `dir` is read-only or critically full by the
+    /// same thresholds. Blocks.
     pub(crate) fn trouble_of(&self, dir: &Path) -> Option<String> {
         if statvfs(dir).is_ok_and(|it| it.flags().contains(FsFlags::ST_RDONLY)) {
             return Some("is mounted read-only".to_owned());
@@ -216,7 +230,7 @@ impl Disk {
         (room == Room::Critical).then(|| format!("has only {} MiB left: free up space", free >> 20))
     }
 
-    /// What others are told of it; nothing where nobody looks.
+    /// Returns the disk status for the API, or `None` if monitoring is disabled.
     pub(crate) fn told(&self) -> Option<v1::Disk> {
         let (room, free_bytes) = self.look(Room::Enough);
         let room = match room {
@@ -228,11 +242,11 @@ impl Disk {
         (self.low != Some(0)).then(|| v1::Disk { free_bytes, room: room.into() })
     }
 
-    /// Before a submission is taken.
+    /// Checks that the disk has enough space to accept a submission.
     ///
     /// # Errors
     ///
-    /// RESOURCE_EXHAUSTED where room is low, with what to do.
+    /// RESOURCE_EXHAUSTED, with advice, if the disk is low on space or unwritable.
     pub(crate) fn check(&self) -> Result<(), Status> {
         match self.look(Room::Enough) {
             (Room::Enough, _) => Ok(()),
@@ -248,8 +262,8 @@ impl Disk {
         }
     }
 
-    /// Before anything is opened: gives up the ballast where the disk is too full to start,
-    /// and takes it where there is room. Blocks.
+    /// Deletes the ballast file if the disk is too full to start, or creates the file if space
+    /// allows. Call this before opening any storage. Blocks.
     pub(crate) fn make_room_to_start(&self) {
         let path = self.dir.join(BALLAST);
         let room = self.look(Room::Enough).0;
@@ -265,13 +279,14 @@ impl Disk {
         }
     }
 
-    /// Takes room where that leaves enough. Blocks.
+    /// Creates the ballast file if enough space would remain. Blocks.
     fn keep_ballast(&self) {
         let path = self.dir.join(BALLAST);
         if self.ballast_bytes == 0 || path.exists() {
             return;
         }
-        // As much as a disk that was low needs, or giving it up and taking it would alternate.
+        // Require the recovery threshold. Otherwise the ballast would be created and deleted in
+        // turn.
         if self.look_without(self.ballast_bytes, Room::Low).0 != Room::Enough {
             return;
         }
@@ -282,12 +297,13 @@ impl Disk {
         });
         if let Err(error) = made {
             tracing::warn!(%error, "cannot create the ballast file");
-            // What there is of it helps nobody.
+            // A partial ballast file only wastes space.
             let _ = std::fs::remove_file(&path);
         }
     }
 
-    /// Looks until `stop`. Ends by itself where the next write may fail.
+    /// Monitors the disk until `stop` is cancelled. Fails if space is critical or the data
+    /// directory disappears.
     pub(crate) async fn run(self, replica: Replica, stop: CancellationToken) -> anyhow::Result<()> {
         let started = tokio::time::Instant::now();
         let mut ticks = tokio::time::interval(PERIOD);
@@ -336,7 +352,8 @@ impl Disk {
                 }
                 room = now;
             }
-            // Said again each time: it may have been lost. Who is alone has nobody to lead.
+            // Set this on every tick, because the message to the replica may be dropped. A single
+            // replica has no other member to hand leadership to.
             let alone = replica.membership().is_single(replica.id());
             replica.bar(Bar::Disk, room != Room::Enough && !alone);
             if room == Room::Critical && started.elapsed() > GRACE {
@@ -351,7 +368,8 @@ impl Disk {
     }
 }
 
-/// Files that are open go on, so that it would seem well. `first`: the folder that was there at the first look. Blocks.
+/// Whether the data directory was removed or replaced. Open files keep working in that case, so the
+/// loss would otherwise go unnoticed. `first` caches a handle to the original directory. Blocks.
 fn is_gone(dir: &Path, first: &OnceLock<Option<File>>) -> bool {
     match first.get_or_init(|| File::open(dir).ok()) {
         Some(first) => steading_base::is_replaced(first, dir),
@@ -368,16 +386,16 @@ mod tests {
     #[test]
     fn room_is_a_part_of_the_disk_or_a_number_of_bytes() {
         use Room::{Critical, Enough, Low};
-        // (disk, configured, before, free) -> room
+        // (disk size, configured threshold, previous state, free bytes, expected state)
         for (total, low, before, free, want) in [
             (10 * GB, None, Enough, 2 * GB, Enough),
             (10 * GB, None, Enough, GB - GB / 10, Low),
             (10 * GB, None, Enough, GB / 10, Critical),
-            // A tenth of a large disk is plenty.
+            // The thresholds are capped on a large disk.
             (1_000 * GB, None, Enough, 5 * GB, Enough),
             (1_000 * GB, None, Enough, 3 * GB, Low),
             (1_000 * GB, None, Enough, GB / 4, Critical),
-            // Not back and forth with every blob.
+            // Hysteresis prevents flapping.
             (10 * GB, None, Low, GB + GB / 10, Low),
             (10 * GB, None, Critical, GB + GB / 10, Low),
             (10 * GB, None, Low, GB + GB / 2, Enough),
@@ -400,7 +418,7 @@ mod tests {
         assert_eq!(std::fs::metadata(&ballast).unwrap().len(), 1 << 20);
         disk(Some(0)).make_room_to_start();
         assert!(ballast.exists());
-        // No disk is as large as this.
+        // With this threshold, every disk counts as full.
         disk(Some(u64::MAX)).make_room_to_start();
         assert!(!ballast.exists());
         let refused = disk(Some(u64::MAX)).check().unwrap_err();

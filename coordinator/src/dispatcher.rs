@@ -1,5 +1,5 @@
-//! Gives queued jobs to agents: asks the placement policy on a version of the state,
-//! and proposes what it says, one batch at a time.
+//! Assigns queued jobs to agents. The dispatcher runs the placement policy on a state snapshot and
+//! proposes the resulting assignments, one batch at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use tokio_util::sync::CancellationToken;
 use crate::replica::{Clock, ProposeError, Replica};
 use crate::sessions::Sessions;
 
-/// Before a batch is tried again that the replica had no room for.
+/// Delay before retrying a batch, as when the Raft proposal queue is full.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often the queue is examined without any change: some placement rules hold only for a while.
+/// Interval between scans of an unchanged queue, because some placement rules expire with time.
 const LOOKS_AGAIN: Duration = Duration::from_secs(5);
 
-/// The dispatcher of this coordinator; it works while this one leads.
+/// Assigns jobs while this coordinator is the leader.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     replica: Replica,
     sessions: Arc<Sessions>,
     wake: Notify,
-    /// What one pass tells the next.
+    /// State that the placement policy carries from one pass to the next.
     memory: Mutex<placement::Memory>,
     clock: Mutex<Clock>,
 }
@@ -40,18 +40,19 @@ impl Dispatcher {
         }
     }
 
-    /// There may be something to place.
+    /// Requests a placement pass.
     pub(crate) fn wake(&self) {
         self.wake.notify_one();
     }
 
-    /// Another leader places from now on, and does not know what this one had in mind.
+    /// Discards the placement state and agent loss history, which are stale after a change of
+    /// leader.
     pub(crate) fn forget(&self) {
         *self.memory.lock() = placement::Memory::default();
         self.sessions.losses.forget_all();
     }
 
-    /// Places until `stop`.
+    /// Runs placement passes until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         loop {
             tokio::select! {
@@ -64,8 +65,8 @@ impl Dispatcher {
         }
     }
 
-    /// One batch. Whether another one is worth trying at once: something was granted, or
-    /// what was chosen was overtaken, and others of the queue may do.
+    /// Proposes one batch of assignments. Returns true if another pass should follow immediately,
+    /// because a lease was granted or an assignment was stale.
     async fn place(&self) -> bool {
         let agents = self.sessions.taking_work();
         if agents.is_empty() {
@@ -85,15 +86,17 @@ impl Dispatcher {
         if assignments.is_empty() {
             return false;
         }
-        // The old version would be copied as it is written to.
+        // Release the snapshot first. While it is shared, applying the proposal would have to copy
+        // the parts that it changes.
         drop(state);
         match self.replica.propose(Proposal::Assign { assignments }).await {
             Ok(effects) => {
                 let granted = effects.iter().any(|it| matches!(it, Effect::Offer { .. }));
                 let overtaken = effects.iter().any(|it| matches!(it, Effect::NotAssigned { .. }));
                 if overtaken && !granted {
-                    // Chosen on a version in which it held. Nobody wakes this one for those
-                    // behind it in the queue; the pause is for a policy that would insist.
+                    // The assignments were valid only in the older snapshot. Run another pass,
+                    // because nothing else would wake the dispatcher for the remaining jobs. The
+                    // delay prevents a busy loop if the policy repeats its choice.
                     tokio::time::sleep(BUSY_PAUSE).await;
                 }
                 granted || overtaken
@@ -106,7 +109,7 @@ impl Dispatcher {
                 tokio::time::sleep(BUSY_PAUSE).await;
                 true
             }
-            // Another replica leads, or will: a new term dispatches anew.
+            // Leadership is changing. The next leader dispatches the queue from scratch.
             Err(error) => {
                 tracing::debug!(%error, "cannot propose a batch of job assignments");
                 false

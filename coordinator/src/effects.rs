@@ -1,5 +1,8 @@
-//! Does what the core asks for, as long as this replica leads. Effects are hints: after
-//! some were missed, and in each new term, everything is derived from the state again.
+//! Routes the state machine's effects to the components that carry them out, while this coordinator
+//! is the leader.
+//!
+//! Effects are only hints. At the start of a term, and whenever effects were dropped, they are
+//! derived from the state again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use crate::replica::{Notice, Replica, Standing};
 use crate::run_watch::RunWatch;
 use crate::sessions::{self, Sessions};
 
-/// Where effects go.
+/// The components that receive effects.
 #[derive(Debug)]
 pub(crate) struct Effects {
     pub(crate) replica: Replica,
@@ -33,19 +36,19 @@ pub(crate) struct Effects {
     pub(crate) logs: Arc<Logs>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) planner: Arc<Planner>,
-    /// A run ended: there may be one too many.
+    /// Wakes run retention when a run finishes.
     pub(crate) run_finished: Arc<Notify>,
 }
 
 impl Effects {
-    /// Runs until `stop`, or until the replica ends.
+    /// Routes effects until `stop` is cancelled or the replica stops.
     pub(crate) async fn run(
         self,
         mut notices: mpsc::Receiver<Notice>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let mut leadership = self.leadership.clone();
-        // The term that has begun here.
+        // The term in which this coordinator is acting as leader, if any.
         let mut begun = None;
         loop {
             self.stand(leadership.standing(), &mut begun);
@@ -62,7 +65,7 @@ impl Effects {
                     }
                 }
                 Some(Notice::Resync) => {
-                    // Not leading, there is nothing to miss.
+                    // A follower does not act on effects, so it has missed nothing.
                     if begun.is_some() {
                         self.resync();
                     }
@@ -74,7 +77,8 @@ impl Effects {
         }
     }
 
-    /// Begins a term, or ends it. Who is connected for its sake sees to itself.
+    /// Starts or ends this coordinator's term as leader. Streams that depend on the term detect its
+    /// end themselves.
     fn stand(&self, standing: Standing, begun: &mut Option<u64>) {
         let leads = standing.leads.then_some(standing.term);
         if *begun == leads {
@@ -89,9 +93,11 @@ impl Effects {
         if let Some(term) = leads {
             tracing::info!(term, "this coordinator is now the leader");
             metrics::counter!("steading_elections_won_total").increment(1);
-            // Who was still connected after its last term may have had it look once more.
+            // Reset again, because an agent that was still connected after the previous term may
+            // have triggered another pass.
             self.dispatcher.forget();
-            // Everything before the term is applied, the term's first entry committed.
+            // The term's first entry is committed, so all entries from earlier terms have been
+            // applied.
             let state = self.replica.view();
             self.leases.begin_term(term, state.leased().filter_map(|job| job.lease()));
             self.derive(&state);
@@ -102,7 +108,7 @@ impl Effects {
         *begun = leads;
     }
 
-    /// Some effects were missed.
+    /// Rebuilds the in-memory state after effects were dropped.
     fn resync(&self) {
         let state = self.replica.view();
         let held: BTreeSet<Lease> = state.leased().filter_map(|job| job.lease()).collect();
@@ -111,7 +117,7 @@ impl Effects {
         self.watch.all_changed();
     }
 
-    /// Everything that is to be done, from the state alone.
+    /// Derives all outstanding work from the state and routes it.
     fn derive(&self, state: &State) {
         self.recheck_waits(state);
         for effect in state.outstanding() {
@@ -121,7 +127,7 @@ impl Effects {
         self.run_finished.notify_one();
     }
 
-    /// Waits whose decision was missed.
+    /// Resolves the claim waits whose decisions were missed.
     fn recheck_waits(&self, state: &State) {
         for wait in self.claims.waits() {
             let (lease, scope, action) = &wait;

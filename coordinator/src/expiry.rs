@@ -1,4 +1,4 @@
-//! Ends leases whose time is over.
+//! Expires leases that their agents have not renewed in time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use crate::leases::Leases;
 use crate::replica::{ProposeError, Replica};
 use crate::sessions::Sessions;
 
-/// Before the fate of a proposal is asked for again.
+/// Delay between read barriers while the outcome of a proposal is unknown.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Runs until it is dropped. Leases that only a forge can end are put into `waiting`, each time that they are overdue.
+/// Expires overdue leases until the future is dropped. A lease that only a forge can end is added
+/// to `waiting` instead, each time it becomes overdue.
 pub(crate) async fn run(
     replica: Replica,
     leadership: Leadership,
@@ -29,7 +30,7 @@ pub(crate) async fn run(
         let (term, overdue) = leases.overdue(ASSIGNMENTS_PER_PROPOSAL_MAX).await;
         let latest = sessions.latest();
         let standing = leadership.standing();
-        // A leader in between may have renewed them.
+        // If the term has changed, another leader may have renewed these leases in the meantime.
         if !standing.leads || standing.term != term {
             leases.not_expired(&overdue);
             continue;
@@ -48,7 +49,8 @@ pub(crate) async fn run(
         match replica.propose(Proposal::ExpireLeases { leases: overdue.clone() }).await {
             Ok(_) => {
                 overdue.iter().for_each(|lease| leases.ended(*lease));
-                // One that is frozen would be offered the same jobs again, and lose them again.
+                // Disconnect the unresponsive agents. A frozen agent would otherwise be offered the
+                // same jobs and lose them again.
                 silent.into_iter().for_each(|agent| sessions.cut_off(agent, latest));
             }
             Err(error) => {
@@ -62,8 +64,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Waits until a proposal whose answer was lost has been applied or never will be: a
-/// barrier of a later term has passed, or this replica does not lead.
+/// Waits until a proposal with an unknown outcome has either been applied or can never be. That is
+/// the case once a later read barrier succeeds or this coordinator stops leading.
 async fn settle(replica: &Replica) {
     loop {
         match replica.read_barrier().await {

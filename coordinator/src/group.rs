@@ -1,6 +1,7 @@
-//! Keeps the group as its rows want it: the leader adds who was admitted, makes voters
-//! of those that are up to date, and takes out who was removed. Everybody else tells the
-//! leader where it listens.
+//! Reconciles the Raft membership with the replica rows in the state.
+//!
+//! The leader adds admitted replicas as learners, promotes learners that have caught up, and drops
+//! removed replicas. Every other replica announces its address to the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,43 +18,45 @@ use crate::peers::{Me, Peers};
 use crate::replica::policy::{Change, Group, as_seen, due, to_raft};
 use crate::replica::{Bar, ProposeError, Replica};
 
-/// How often the leader looks after the group where nothing wakes it. Not every proposal
-/// does: hardly any is about the group.
+/// How often the leader checks the membership. Polling avoids waking up for every proposal, since
+/// very few proposals affect membership.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// How long a leader has to answer a member that says where it is.
+/// Timeout for announcing this replica's address to one coordinator.
 const ANNOUNCE_MAX: Duration = Duration::from_secs(2);
 
-/// How long a leader that stops waits for its successor. An election would take longer.
+/// How long a leader that is shutting down waits for its successor to take over. An election would
+/// take longer.
 const HAND_OVER_MAX: Duration = Duration::from_millis(1_000);
 
-/// How long one of the others has to take over. One whose disk is full does not answer.
+/// How long one candidate has to accept leadership. A candidate with a full disk does not respond.
 const OFFER_MAX: Duration = Duration::from_millis(300);
 
-/// Before the lead is offered again that everybody has declined.
+/// Backoff before leadership is offered again after every candidate has declined.
 const DECLINED_PAUSE: Duration = Duration::from_secs(8);
 
-/// How long a voter is silent before another one at its address takes its place.
+/// How long a voter must be unreachable before a new replica at the same address replaces it.
 const REPLACED_AFTER: Duration = Duration::from_secs(30);
 
-/// Pause after one that did not.
+/// Delay between rounds of failed announcements.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(200);
 
-/// How long a directory that is a copy waits to be found whole before it says where it is. One that was removed
-/// is answered by nobody, and hears of that only then.
+/// How long a replica with a copied data directory waits for its log to be confirmed as complete
+/// before it announces its address anyway. A removed replica never gets that confirmation, and
+/// learns of its removal only from the announcement.
 const COPY_HEARD_MAX: Duration = Duration::from_secs(30);
 
-/// Looks after the group for as long as this replica leads it.
+/// Reconciles the membership whenever this replica is the leader.
 ///
 /// # Errors
 ///
-/// None: it runs until it is dropped.
+/// Never fails. Runs until the future is dropped.
 pub(crate) async fn run(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<()> {
     let mut standing = replica.standing();
     let mut members = replica.membership_changes();
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // By whom this leader's offers were declined, and when last.
+    // Tracks the leadership transfers that were declined while this replica has been the leader.
     let mut offers = Offers::default();
     loop {
         replica.bar(Bar::Clock, peers.clocks_off().contains(&peers.me().id));
@@ -74,7 +77,7 @@ pub(crate) async fn run(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<(
     std::future::pending().await
 }
 
-/// Proposes the next change, if one is due.
+/// Proposes the next membership change or leadership transfer, if one is needed.
 async fn keep_up(
     peers: &Peers,
     replica: &Replica,
@@ -85,7 +88,7 @@ async fn keep_up(
     let known = state.replica(me.id);
     if known.is_none_or(|row| row.endpoint != me.endpoint || row.level != me.feature_level) {
         match replica.propose(update(me)).await {
-            // It was removed, and leads until another does.
+            // A removed replica stays the leader until another replica takes over.
             Ok(_) | Err(ProposeError::Rejected(Rejection::ReplicaRemoved)) => (),
             Err(error) => return Err(error),
         }
@@ -100,7 +103,8 @@ async fn keep_up(
     }
     match due(&group) {
         None => Ok(()),
-        // All have declined: nothing is proposed while an offer is open.
+        // Every candidate has declined recently. Back off, because Raft accepts no proposals during
+        // a transfer.
         Some(Change::Transfer(to)) if offers.declined.contains_key(&to) && offers.is_fresh() => {
             Ok(())
         }
@@ -121,8 +125,9 @@ async fn keep_up(
     }
 }
 
-/// A voter that has been silent for long, at whose address a learner is that could vote: it lost its
-/// directory, and came back with an empty one.
+/// Finds a voter that has been unreachable for `REPLACED_AFTER` and whose address is now used by a
+/// caught-up learner. This happens when a coordinator loses its data directory and rejoins with an
+/// empty one.
 fn replaced(group: &Group, state: &State, quiet_for: impl Fn(u64) -> Duration) -> Option<u64> {
     let place = |id: u64| state.replica(id).filter(|row| !row.removed).map(|row| &row.endpoint);
     let new = || group.membership.learners.iter().filter(|id| group.is_ready(**id));
@@ -133,7 +138,8 @@ fn replaced(group: &Group, state: &State, quiet_for: impl Fn(u64) -> Duration) -
     })
 }
 
-/// Lets another replica lead, if this one does and there is one that could.
+/// Transfers leadership to another replica, if this replica is the leader and a successor is
+/// available.
 pub(crate) async fn hand_over(peers: &Peers, replica: &Replica) {
     if !replica.standing().borrow().leads {
         return;
@@ -159,10 +165,10 @@ pub(crate) async fn hand_over(peers: &Peers, replica: &Replica) {
     }
 }
 
-/// How often members have declined the lead, by id.
+/// The number of times that each replica, by ID, has declined leadership.
 pub(crate) type Declined = BTreeMap<u64, u32>;
 
-/// What came of this leader's offers of the lead.
+/// The history of this leader's declined leadership transfers.
 #[derive(Debug, Default)]
 struct Offers {
     declined: Declined,
@@ -175,7 +181,7 @@ impl Offers {
     }
 }
 
-/// What this leader knows of the group.
+/// Returns the leader's view of the cluster, as input to the membership policy.
 pub(crate) async fn seen(
     peers: &Peers,
     replica: &Replica,
@@ -189,12 +195,13 @@ pub(crate) async fn seen(
     Ok(group)
 }
 
-/// Tells the leader where this replica listens, until it knows. Its answer is also how
-/// a replica that was away hears that it was removed.
+/// Announces this replica's address until the leader acknowledges it. The response also notifies a
+/// replica that was removed while it was offline.
 ///
 /// # Errors
 ///
-/// The replica was removed, or its directory is another's: it must not go on.
+/// The replica was removed, or another process uses a copy of its data directory. The coordinator
+/// must then stop.
 pub(crate) async fn announce(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<()> {
     let me = peers.me();
     for other in replica.view().replicas().filter(|row| row.id != me.id && !row.removed) {
@@ -216,15 +223,16 @@ pub(crate) async fn announce(peers: Arc<Peers>, replica: Replica) -> anyhow::Res
 
 async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), Status> {
     let me = peers.me();
-    // The announcement is an entry: a copy would be behind by it, and stop for good.
+    // An announcement appends a log entry. A copied directory that is still being checked would
+    // lack that entry, and would stop permanently.
     let mut standing = replica.standing();
     let is_whole = standing.wait_for(|it| !it.is_copy);
     if timeout(COPY_HEARD_MAX, is_whole).await.is_ok_and(|whole| whole.is_err()) {
-        // It has stopped, and nobody is to look for it here.
+        // The replica has stopped, so its address must not be announced.
         return Ok(());
     }
     loop {
-        // A leader tells itself.
+        // A leader records its own address in `reconcile`.
         if replica.standing().borrow().leads {
             return Ok(());
         }
@@ -246,7 +254,7 @@ async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), St
     }
 }
 
-/// Where the leader may be: first where this replica takes it to be.
+/// Returns the endpoints of the other replicas, with the presumed leader first.
 fn places(me: &Me, replica: &Replica) -> Vec<String> {
     let state = replica.view();
     let leader = replica.standing().borrow().leader;
@@ -269,7 +277,7 @@ async fn admit(me: &Me, endpoint: &str) -> Result<v1::AdmitReplicaResponse, Stat
     ClusterClient::new(channel).admit_replica(request).await.map(tonic::Response::into_inner)
 }
 
-/// What this replica says of itself.
+/// Builds the proposal that records this replica's address and feature level.
 pub(crate) fn update(me: &Me) -> Proposal {
     Proposal::UpdateReplica {
         replica: me.id,

@@ -1,8 +1,11 @@
-//! How an empty directory becomes a member of a group.
+//! Joins a coordinator with an empty data directory to a cluster.
 //!
-//! Its name is minted and stored first, so that asking again, after a crash at any point,
-//! gets the same id again; then the group admits it; then the key for secrets is stored;
-//! and only then the replica's own files are made, `node.json` the last of them.
+//! The order of the steps makes a crash at any point safe:
+//!
+//! 1. Generate and store the storage ID, so that a repeated request gets the same replica ID.
+//! 2. Ask the cluster for admission.
+//! 3. Store the secret-encryption key.
+//! 4. Create the replica's files, with `node.json` last.
 
 use std::io;
 use std::path::Path;
@@ -22,16 +25,17 @@ use crate::intake::secrets::store_key;
 use crate::peers::Dialler;
 use crate::replica::Joined;
 
-/// How long the group is asked before the start is given up: an election may be going on.
+/// How long to keep requesting admission before startup fails. It allows for an election in
+/// progress.
 const JOIN_MAX: Duration = Duration::from_secs(60);
 
-/// How long one replica may take to answer.
+/// Timeout for one request to one replica.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 
 /// Pause between rounds over all endpoints.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Hints that are followed from one endpoint before the next is tried.
+/// Maximum number of leader hints followed from one endpoint before the next endpoint is tried.
 const HINTS_MAX: usize = 3;
 
 const FILE: &str = "joining.json";
@@ -41,12 +45,12 @@ struct Joining {
     storage_id: String,
 }
 
-/// Asks the group to admit this directory, until it does. A sign that is left in the origin
-/// meanwhile shows the leader that both see the same place.
+/// Requests admission to the cluster, retrying until it succeeds. A temporary marker in the object
+/// store lets the leader verify that both coordinators use the same store.
 ///
 /// # Errors
 ///
-/// The group refuses, or nobody answers within [`JOIN_MAX`].
+/// The cluster rejects the request, or no coordinator responds within `JOIN_TIMEOUT`.
 pub(crate) async fn join(
     config: &Config,
     advertise: &str,
@@ -70,7 +74,7 @@ pub(crate) async fn join(
     if let Some(origin) = origin
         && let Err(error) = origin.remove_sign(&storage_id).await
     {
-        // It harms nobody: a name is used once.
+        // A leftover marker is harmless, because storage IDs are never reused.
         tracing::warn!(%error, "cannot remove the join marker from the object store");
     }
     let answer = answer?;
@@ -80,11 +84,12 @@ pub(crate) async fn join(
     Ok(Joined { cluster_id: answer.cluster_id, replica_id: answer.replica_id, storage_id })
 }
 
-/// What the directory will be called when it has joined; minted where it has no name yet.
+/// Returns the storage ID under which this data directory joins, generating and storing the ID on
+/// first use.
 ///
 /// # Errors
 ///
-/// The name cannot be read or stored.
+/// The ID cannot be read or stored.
 pub(crate) fn storage_id(data_dir: &Path) -> io::Result<String> {
     let path = data_dir.join(FILE);
     if let Some(bytes) = if_there(std::fs::read(&path))? {
@@ -127,7 +132,7 @@ async fn ask_until_admitted(
     }
 }
 
-/// Asks one replica, and the leader that it names.
+/// Requests admission from one replica, following its leader hints.
 async fn ask(
     endpoint: &str,
     request: &v1::AdmitReplicaRequest,

@@ -1,24 +1,27 @@
-//! What becomes of a log whose attempt is over: it lies in one place, and its files go.
+//! Archives the logs of finished attempts and deletes their local files.
 //!
-//! A result names its logs as blobs of the origin, or of the coordinator's own store where
-//! that is the origin. An attempt that was lost has no result,
-//! and what there is of its log is in the files of whichever coordinator led then. So each
-//! coordinator looks after what it has on its disk: when the attempt is over and no result
-//! names its log, the files become blobs, and an object of the origin,
-//! `logs/CLUSTER.RUN/JOB-ATTEMPT`, says which: JSON, stream to digest. It goes with the run.
-//! Several clusters may have one origin, and each number its runs from one. A cluster that
-//! goes on from another one says so in `logs/CLUSTER/earlier`: it reads what that one kept,
-//! and leaves it alone.
+//! An attempt's result normally refers to its logs as durable blobs. A lost attempt has no result,
+//! so its log exists only as files on the coordinator that was leading. Each coordinator therefore
+//! archives the files on its own disk. It stores them as blobs and writes an index object,
+//! `logs/CLUSTER.RUN/JOB-ATTEMPT`, whose JSON maps streams to digests. The index is deleted with
+//! its run.
 //!
-//! *Late*: a coordinator that was away looks after its files when it is back. *Doubled*:
-//! the same object again. *From an old leader*: its files hold the head of the same log,
-//! for appends are fenced by the lease; the longer one of each stream stays. *Two that write
-//! at once*: the files go when the object is found to name all of them, a look later. *Power
-//! cut*: they are looked at again. *Hostile*: agents write no objects here. What the agent had
-//! not sent yet is lost with it.
+//! The name includes the cluster because several clusters may share an object store, and each
+//! numbers its runs from 1. A restored cluster records its predecessor in `logs/CLUSTER/earlier`,
+//! and reads that cluster's indexes without changing them.
 //!
-//! Without an origin the files of what failed stay while there is room: the blobs of ended runs
-//! may be evicted.
+//! # Failure handling
+//!
+//! - A coordinator that was down, or lost power, archives its files after it restarts. Archiving
+//!   twice writes the same object.
+//! - A former leader's files are a prefix of the same log, because appends require the lease. The
+//!   longer copy of each stream is kept.
+//! - Two coordinators may write the index at once, so files are deleted only after a later pass
+//!   confirms that the index covers them.
+//! - Agents cannot write indexes. Output that a lost agent had not sent is lost.
+//!
+//! Without an object store, the blobs of finished runs may be evicted. The files of failed attempts
+//! are therefore kept while there is space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,27 +40,28 @@ use crate::logs::Logs;
 use crate::replica::Replica;
 use crate::run_objects::{LOGS, lineage, of_run};
 
-/// How often it looks for attempts that are over.
+/// Interval between checks for finished attempts.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// Attempts that are looked after in one go.
+/// Maximum number of attempts handled in one pass.
 const PASS_MAX: usize = 256;
 
-/// Attempts of one go that may fail before the rest is left for the next one.
+/// Number of failures after which a pass leaves its remaining attempts to the next pass.
 const FAILURES_MAX: usize = 8;
 
-/// Results that are looked at, and named, at a time.
+/// Number of results that `keep_results` reads and indexes concurrently.
 const RESULTS_AT_ONCE: usize = 32;
 
-/// Attempts that are remembered; those beyond are found on the disk by the next start.
+/// Maximum number of pending attempts held in memory. Any others are found on disk at the next
+/// startup.
 const PENDING_MAX: usize = 1 << 20;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
-/// What is left of an attempt's log.
+/// The index of an attempt's archived log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Index {
-    /// Digests as `HASH/SIZE`.
+    /// The blob of each stream, as `HASH/SIZE`.
     streams: BTreeMap<u32, String>,
     /// The streams whose end was dropped for lack of space.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -90,28 +94,31 @@ pub(crate) fn is_truncated(
     }
 }
 
-/// What an index names.
+/// The GC roots for the blobs that a serialized index refers to.
 pub(crate) fn roots(index: &[u8]) -> Vec<Root> {
     let index: Index = serde_json::from_slice(index).unwrap_or_default();
     index.blobs().into_values().map(Root::Blob).collect()
 }
 
-/// What to do about the log of an attempt.
+/// What to do with an attempt's log files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
-    /// It goes on, or the state is not there yet, or there is room for it.
+    /// Keep the files for now: the attempt is running, the state is behind, or the attempt failed
+    /// and there is space.
     Wait,
-    /// Nobody will ask for it.
+    /// Delete the files, because the job no longer exists.
     Forget,
-    /// This result names it.
+    /// Delete the files that this result's log blobs cover.
     Named(Digest),
     Keep,
 }
 
-/// `keeps_failed`: the files of what failed stay, though its result names the log.
+/// Decides what to do with an attempt's files. With `keeps_failed`, a failed attempt's files stay
+/// even if its result refers to the log.
 fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Fate {
     let Some(job) = state.job(work.job).filter(|job| job.run == run) else {
-        // Forgotten by a retry, or retired with its run; or not known here yet.
+        // Either the job was removed by a retry or by retention, or this coordinator has not seen
+        // its run yet.
         let newest = state.runs_older_than(RunId::from_counter(u64::MAX)).next();
         return match newest.is_some_and(|newest| newest.id >= run) {
             true => Fate::Forget,
@@ -122,7 +129,7 @@ fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Fate {
     if live || job.attempts < work.attempt {
         return Fate::Wait;
     }
-    // What is followed by another attempt failed.
+    // Any attempt other than the job's latest counts as failed.
     let last = job.outcome().filter(|_| job.attempts == work.attempt);
     let failed = last.is_none_or(|outcome| outcome.conclusion != Conclusion::Success);
     match state.result_of(work) {
@@ -132,11 +139,11 @@ fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Fate {
     }
 }
 
-/// Looks after the logs on this disk until it is dropped.
+/// Archives the logs on this coordinator's disk until the future is dropped.
 ///
 /// # Errors
 ///
-/// None: what cannot be kept now is tried again.
+/// Never fails. Archiving errors are logged and retried.
 pub(crate) async fn run(
     replica: Replica,
     documents: Arc<Documents>,
@@ -154,7 +161,8 @@ pub(crate) async fn run(
     let mut ticks = tokio::time::interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut last = None;
-    // What a crash left of the state may not know the newest jobs: their logs would go.
+    // Catch up first. After a crash, the state may lack the newest jobs, whose logs would then be
+    // deleted.
     while replica.read_barrier_anywhere().await.is_err() {
         ticks.tick().await;
     }
@@ -168,7 +176,8 @@ pub(crate) async fn run(
     }
 }
 
-/// For as long as many are due: jobs may end faster than one go in a period takes them, and `stead run` lives for one period.
+/// Repeats passes while they make good progress. Jobs may finish faster than one pass per period
+/// can handle, and `stead run` may exit after one period.
 async fn passes(
     replica: &Replica,
     documents: &Arc<Documents>,
@@ -185,8 +194,8 @@ async fn passes(
     }
 }
 
-/// Looks after what is due behind `last`, and then from the beginning: what fails again and
-/// again holds up nothing else.
+/// Handles the due attempts after `last`, then wraps around, so that attempts that keep failing
+/// cannot block others.
 async fn pass(
     replica: &Replica,
     documents: &Arc<Documents>,
@@ -225,7 +234,7 @@ async fn pass(
     }
 }
 
-/// False: it is to be looked at again.
+/// Carries out `fate` for one attempt. Returns false if a later pass must check the attempt again.
 async fn look_after(
     replica: &Replica,
     documents: &Arc<Documents>,
@@ -233,7 +242,7 @@ async fn look_after(
     (run, work): (RunId, Work),
     fate: Fate,
 ) -> anyhow::Result<bool> {
-    // Where the run is gone, nothing is read.
+    // If the run has been deleted, no blobs are read and the namespace does not matter.
     let space = replica.view().run(run).map(|run| run.definition.space());
     let documents = documents.of(space.unwrap_or_default());
     let front = documents.front();
@@ -241,7 +250,7 @@ async fn look_after(
         Fate::Wait => return Ok(false),
         Fate::Forget => None,
         _ if space.is_none() => None,
-        // They are here, and nowhere else to be looked for.
+        // Without an object store, the files stay, because readers would not look anywhere else.
         Fate::Keep if front.origin().is_none() => return Ok(true),
         Fate::Keep => {
             let index = index(front, replica.cluster_id(), run, work).await?.unwrap_or_default();
@@ -260,7 +269,7 @@ async fn look_after(
             match blocking(move || reading.result(&result)).await? {
                 Ok(facts) => Some(stored(front, facts.logs.clone()).await?),
                 Err(error) if error.is_transient() => return Err(error.into()),
-                // What is lost names nothing.
+                // Keep the files, because the result that refers to their blobs is lost.
                 Err(_) => return Ok(true),
             }
         }
@@ -272,12 +281,12 @@ async fn look_after(
     Ok(true)
 }
 
-/// Whether these blobs hold so many bytes of the stream.
+/// Whether `blobs` has at least `len` bytes of the stream.
 fn has_all(blobs: &BTreeMap<u32, Digest>, stream: u32, len: u64) -> bool {
     blobs.get(&stream).is_some_and(|blob| blob.size >= len)
 }
 
-/// Those that are durable, and not only named.
+/// Returns only those of `blobs` that are durably stored.
 async fn stored(
     front: &Front,
     mut blobs: BTreeMap<u32, Digest>,
@@ -322,12 +331,12 @@ async fn keep(
     Ok(put_index(front, cluster, run, work, &Index { truncated, ..Index::of(&blobs) }).await?)
 }
 
-/// Before the second feature level a retry forgets the results of what failed: names their logs
-/// first.
+/// Indexes the logs of a run's failed jobs before a retry. Needed only below feature level 2, where
+/// a retry discards their results.
 ///
 /// # Errors
 ///
-/// [`OriginError`].
+/// The object store cannot be written.
 pub(crate) async fn keep_results(
     documents: &Arc<Documents>,
     cluster: &str,
@@ -344,18 +353,18 @@ pub(crate) async fn keep_results(
     let failed: Vec<_> = failed.collect();
     let name = |(work, result)| async move {
         let reading = documents.of(Space::UNDIVIDED);
-        // One that is lost names nothing.
+        // A lost result has no logs to index.
         let Ok(Ok(facts)) = blocking(move || reading.result(&result)).await else { return Ok(()) };
         put_index(documents.front(), cluster, run, work, &Index::of(&facts.logs)).await
     };
     stream::iter(failed).map(name).buffer_unordered(RESULTS_AT_ONCE).try_collect().await
 }
 
-/// What is left of the log of an attempt; none where nobody kept it.
+/// Reads the index of an attempt's archived log, or returns `None` if it has none.
 ///
 /// # Errors
 ///
-/// [`OriginError`].
+/// The object store cannot be read.
 pub(crate) async fn index(
     front: &Front,
     cluster: &str,
@@ -433,7 +442,7 @@ mod tests {
         let documents =
             Arc::new(Documents::new(front, Sealer::open(&dir.path().join("key")).unwrap(), None));
         let logs = Arc::new(Logs::open(&dir.path().join("logs"), Disk::unwatched()).unwrap());
-        // Of jobs that the run has no more.
+        // These jobs do not exist in the run, so their logs are deleted.
         for job in 2..3 * PASS_MAX as u64 {
             let work = Work { job: JobId::from_counter(job), attempt: 1 };
             logs.append(RunId::from_counter(1), work, 0, 0, b"said", false).unwrap();

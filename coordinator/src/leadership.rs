@@ -1,8 +1,8 @@
-//! Whether this replica leads, and what it answers where it does not.
+//! Tracks whether this replica is the leader, and builds the error that a follower returns for
+//! leader-only requests.
 //!
-//! What only a leader may do is bound to one [`Term`]: a replica that lost its
-//! leadership and won it back in the meantime is another leader, for what it knew of
-//! leases and waits may have been overtaken by the one in between.
+//! Leader-only work is tied to one [`Term`]. A replica that loses and regains leadership counts as
+//! a new leader, because another leader may have changed leases and waits in between.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,31 +14,31 @@ use tonic::Status;
 
 use crate::replica::{Replica, Standing};
 
-/// How long somebody who needs a leader waits for one: two elections.
+/// How long a request waits for a leader: the time of two elections.
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a replica that knows of no leader serves what it has as if it were current.
-/// Beyond it, others may know more.
+/// How long a replica without a leader keeps serving its local state as current. After that, other
+/// replicas may have newer state.
 const ALONE_MAX: Duration = Duration::from_secs(2);
 
-/// Before a term is waited for again that was over as soon as it was seen.
+/// Delay before waiting for leadership again, after a term ended immediately.
 const LOST_PAUSE: Duration = Duration::from_millis(50);
 
-/// This replica's place in the group, as it changes.
+/// A handle for observing this replica's role in the cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Leadership {
     replica: Replica,
     standing: watch::Receiver<Standing>,
 }
 
-/// The replica that leads, which is not this one.
+/// The current leader, as seen from a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) id: u64,
     pub(crate) endpoint: String,
 }
 
-/// A term in which this replica leads, everything before it applied.
+/// A Raft term in which this replica is the leader and has applied all earlier entries.
 #[derive(Clone, Debug)]
 pub(crate) struct Term {
     number: u64,
@@ -55,11 +55,11 @@ impl Leadership {
         *self.standing.borrow()
     }
 
-    /// The term in which this replica leads now.
+    /// Returns the current term if this replica is the leader.
     ///
     /// # Errors
     ///
-    /// The hint who leads, where this one does not.
+    /// A leader hint, if this replica is not the leader.
     pub(crate) fn term(&self) -> Result<Term, Status> {
         let standing = self.standing();
         match standing.leads {
@@ -68,7 +68,7 @@ impl Leadership {
         }
     }
 
-    /// Where the leader listens, if one is known and has said so.
+    /// Returns the leader's endpoint, if the leader is known and has recorded its address.
     pub(crate) fn leader(&self) -> Option<String> {
         let leader = self.standing().leader?;
         let state = self.replica.view();
@@ -76,7 +76,8 @@ impl Leadership {
         (!endpoint.is_empty()).then_some(endpoint)
     }
 
-    /// The answer to what only the leader may answer.
+    /// Builds the error for a leader-only request: a leader hint, or an explanation of why no
+    /// leader exists.
     pub(crate) fn refusal(&self) -> Status {
         let standing = self.standing();
         if standing.leader.is_some() {
@@ -84,7 +85,8 @@ impl Leadership {
         }
         let (voters, state) = (&self.replica.membership().voters, self.replica.view());
         let mut why = why_leaderless(&standing, voters.len(), state.now());
-        // Without a leader `stead cluster status` cannot tell.
+        // List the other voters here, because `stead cluster status` does not work without a
+        // leader.
         let others = voters.iter().filter(|id| **id != self.replica.id());
         let others =
             others.filter_map(|id| Some(format!("{id} at {}", state.replica(*id)?.endpoint)));
@@ -95,7 +97,8 @@ impl Leadership {
         leaderless(&why)
     }
 
-    /// Waits until this replica leads, which is `None`, or follows one that can be reached.
+    /// Waits until a leader is known. Returns `None` if this replica is the leader, or else the
+    /// leader and its endpoint.
     pub(crate) async fn settled(mut self) -> Option<Leader> {
         let mut changes = self.replica.changes();
         loop {
@@ -103,13 +106,13 @@ impl Leadership {
             if standing.leads {
                 return None;
             }
-            // One that is about to lead says so as soon as it does.
+            // If this replica was just elected, wait until it is ready to lead.
             if let Some(id) = standing.leader.filter(|id| *id != self.replica.id())
                 && let Some(endpoint) = self.leader()
             {
                 return Some(Leader { id, endpoint });
             }
-            // An error: the replica has stopped, which others see to.
+            // An error means that the replica has stopped, which another task handles.
             let changed = tokio::select! {
                 changed = self.standing.changed() => changed,
                 changed = changes.changed() => changed,
@@ -120,36 +123,37 @@ impl Leadership {
         }
     }
 
-    /// Waits until this replica no longer follows that one.
+    /// Waits until `leader` is no longer this replica's leader.
     pub(crate) async fn left(mut self, leader: u64) {
-        // An error: the replica has stopped.
+        // An error means that the replica has stopped.
         let _ = self.standing.wait_for(|standing| standing.leader != Some(leader)).await;
     }
 
-    /// Where the replicas of the group listen.
+    /// Returns the endpoints of all replicas.
     pub(crate) fn endpoints(&self) -> BTreeSet<String> {
         self.replica.view().replicas().map(|row| row.endpoint.clone()).collect()
     }
 
-    /// Waits until this replica leads.
+    /// Waits until this replica is the leader.
     pub(crate) async fn leads(mut self) {
-        // An error: the replica has stopped, which others see to.
+        // An error means that the replica has stopped, which another task handles.
         let _ = self.standing.wait_for(|standing| standing.leads).await;
     }
 
-    /// Waits for a term in which this replica leads; never resolves once it has stopped.
+    /// Waits until this replica is the leader, and returns the term. Never resolves after the
+    /// replica has stopped.
     pub(crate) async fn next_term(&self) -> Term {
         loop {
             self.clone().leads().await;
             match self.term() {
                 Ok(term) => return term,
-                // The replica may have stopped.
+                // Sleep to avoid a busy loop if the replica has stopped.
                 Err(_) => tokio::time::sleep(LOST_PAUSE).await,
             }
         }
     }
 
-    /// Waits for a change; never resolves once the replica has stopped.
+    /// Waits for the Raft status to change. Never resolves after the replica has stopped.
     pub(crate) async fn changed(&mut self) -> Standing {
         if self.standing.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -157,7 +161,7 @@ impl Leadership {
         *self.standing.borrow_and_update()
     }
 
-    /// Resolves once this replica has known of no leader for [`ALONE_MAX`].
+    /// Resolves once this replica has had no leader for `LEADERLESS_TIMEOUT`.
     pub(crate) async fn alone(mut self) {
         loop {
             let led = |standing: &Standing| standing.leader.is_some();
@@ -172,8 +176,8 @@ impl Leadership {
     }
 }
 
-/// What a replica can say that hears of no leader: others may have one. `known`: the time of the
-/// last entry that it knows to be committed.
+/// Explains why this replica sees no leader, although other replicas may have one. `known` is the
+/// time of the last entry that this replica knows to be committed.
 fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> String {
     let last = match known.as_ms() {
         0 => "it has no cluster state yet".to_owned(),
@@ -210,12 +214,12 @@ fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> Strin
 }
 
 impl Term {
-    /// Resolves once this replica leads no longer, or in a later term: what to tell
-    /// those who are connected for the sake of it.
+    /// Resolves when this replica's leadership in this term ends. The output is the error to send
+    /// to clients that depend on the leader.
     pub(crate) async fn over(mut self) -> Status {
         let number = self.number;
         let over = |standing: &Standing| !standing.leads || standing.term != number;
-        // An error: the replica has stopped.
+        // An error means that the replica has stopped.
         let _ = self.leadership.standing.wait_for(over).await;
         self.leadership.refusal()
     }
@@ -251,7 +255,8 @@ mod tests {
         check("put-back stopped=2", "see ops/runbooks/lost-quorum.md$");
     }
 
-    /// Of three. `$`: nothing follows.
+    /// Checks the explanation in a cluster of three voters. A `$` in `want` matches the end of the
+    /// message.
     fn check(story: &str, want: &str) {
         let stopped_count = story.split("stopped=").nth(1).map_or(0, |rest| {
             rest.split(' ').next().and_then(|number| number.parse().ok()).expect("a number")

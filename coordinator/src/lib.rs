@@ -1,5 +1,5 @@
-//! The coordinator: services over the replicated core, and the tasks that do what
-//! the core asks for. `server` is the one place where the parts meet.
+//! The coordinator: gRPC and HTTP services on top of the replicated state machine, and the
+//! background tasks that carry out its effects. The `server` module wires all components together.
 
 mod access;
 mod answer;

@@ -31,34 +31,37 @@ use crate::intake::documents::{Documents, ProjectDocuments, unless_gone};
 use crate::kept_logs;
 use crate::logs::{Logs, PAUSED_NOTICE, TRUNCATED_NOTICE};
 
-/// For each so many bytes it is remembered how many lines come before them.
+/// Size of an index block, in bytes. The index stores one line count per block.
 const BLOCK: u64 = 64 << 10;
 
-/// Longer than any of the texts that are looked for, bytes.
+/// Bytes read beyond a block's end, so that a marker can span two blocks. Must exceed the length of
+/// every marker and error pattern.
 const OVERLAP: u64 = 64;
 
-/// How much of an annotation's message is looked for, bytes.
+/// Maximum number of bytes of an annotation's message that are searched for.
 const FIND_BYTES_MAX: usize = 400;
 
-/// Blocks of all logs that are remembered: 64 GiB of logs, in 8 MiB.
+/// Size of the index cache, in blocks. Covers 64 GiB of logs with 8 MiB of memory.
 const BLOCKS_MAX: usize = 1 << 20;
 
-/// Logs that are read at once.
+/// Maximum number of logs read concurrently.
 const READS_AT_ONCE: usize = 16;
 
-/// Most lines of an answer, and most bytes of one.
+/// Maximum number of lines per response.
 const LINES_MAX: u32 = 1_000;
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-/// Begins an error's annotation, and the one that only says that the step is over.
+/// The marker of an error annotation. `LAST_ERROR` is the generic annotation that only reports the
+/// step's exit code.
 const ERROR: &[u8] = b"##[error]";
 const LAST_ERROR: &[u8] = steading_pipeline::job::PROCESS_FAILED.as_bytes();
 
-/// What stands before the message of an annotation.
+/// The markers that precede an annotation's message in a log.
 const MARKS: [&[u8]; 3] = [ERROR, b"##[warning]", b"##[notice]"];
 const MARK_BYTES_MAX: usize = 11;
 
-/// How compilers and test runners begin to say what is wrong; some with a colour in between.
+/// Typical prefixes of error messages from compilers and test runners. Some include the start of a
+/// colour code.
 static COMPLAINTS: LazyLock<AhoCorasick> = LazyLock::new(|| {
     let words = [
         "error: ",
@@ -82,7 +85,7 @@ static COMPLAINTS: LazyLock<AhoCorasick> = LazyLock::new(|| {
     AhoCorasick::new(words).expect("a few short words")
 });
 
-/// Clones share what is remembered.
+/// Reads logs by line number. Clones share the index cache.
 #[derive(Clone, Debug)]
 pub(crate) struct Lines {
     documents: Arc<Documents>,
@@ -95,30 +98,31 @@ pub(crate) struct Lines {
 /// One stream of an attempt's log.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LogStream {
-    /// Its length in bytes.
+    /// The stream's length in bytes.
     pub(crate) len: u64,
-    /// Its blob, unless the file on this coordinator is longer.
+    /// The stream's blob, unless the file on this coordinator is longer.
     blob: Option<Digest>,
-    /// Whether its end was dropped for lack of space.
+    /// Whether the end of the stream was dropped for lack of space.
     is_truncated: bool,
 }
 
-/// Of whole blocks from the beginning of a log.
+/// A line index for the blocks at the start of a log.
 #[derive(Clone, Debug, Default)]
 struct Index {
-    /// Ends of lines up to the end of each.
+    /// For each block, the total number of newlines up to its end.
     ends: Vec<u64>,
-    /// The numbers of the first line with an annotation of an error, and of the first with a complaint.
+    /// The number of the first line with an error annotation. `pattern_match` is the first line
+    /// that matches `ERROR_PATTERNS`.
     error: Option<u64>,
     complaint: Option<u64>,
 }
 
-/// The job that failed a run first.
+/// The job whose failure first caused the run to fail.
 pub(crate) fn first_failed(state: &State, run: RunId) -> Option<&Job> {
     state.jobs_of(run).filter(|job| job.fails_its_run()).min_by_key(|job| job.finished)
 }
 
-/// The stream of the step that failed a job first.
+/// The log stream of the job's first failed step.
 pub(crate) fn failed_step(result: &JobResult) -> Option<u32> {
     result
         .steps
@@ -127,7 +131,7 @@ pub(crate) fn failed_step(result: &JobResult) -> Option<u32> {
         .map(|step| step.index)
 }
 
-/// What is looked for of an annotation's message.
+/// The part of an annotation's message that is searched for in the log.
 pub(crate) fn sought(message: &str) -> &str {
     head(message.lines().next().unwrap_or_default(), FIND_BYTES_MAX)
 }
@@ -154,7 +158,7 @@ impl Lines {
             blobs = index.as_ref().map(kept_logs::Index::blobs).unwrap_or_default();
         }
         blocking(move || {
-            // A result that is lost takes nothing from the files.
+            // The local files can still be read if the result is lost.
             blobs.extend(
                 result.and_then(|it| documents.result(&it).ok()).iter().flat_map(|it| &it.logs),
             );
@@ -178,7 +182,7 @@ impl Lines {
         .await?
     }
 
-    /// The attempt's `JobResult`; empty where there is none, or no more.
+    /// The attempt's serialized `JobResult`. Empty if it has none or the result is lost.
     pub(crate) async fn result(
         &self,
         state: &State,
@@ -227,7 +231,7 @@ impl Lines {
         .await?
     }
 
-    /// Brings the log in which a run failed, and reads it through.
+    /// Prefetches and indexes the log of the step that failed the run.
     pub(crate) async fn warm(&self, state: &State, run: RunId) -> Option<v1::Lines> {
         let work =
             first_failed(state, run).map(|job| Work { job: job.id, attempt: job.attempts })?;
@@ -245,17 +249,18 @@ impl Lines {
 }
 
 impl Index {
-    /// Learns what is new in the file first. Blocks.
+    /// Extends the index to cover new data in the file, then reads the requested lines. Blocks on
+    /// I/O.
     fn read(&mut self, file: &BlobFile, wanted: &v1::ReadLinesRequest) -> io::Result<v1::Lines> {
         let len = file.size()?;
         if self.ends.len() as u64 * BLOCK > len {
-            // A crash took some of it.
+            // The file is shorter than the index, because a crash truncated it.
             *self = Self::default();
         }
         while (self.ends.len() as u64 + 1) * BLOCK + OVERLAP <= len {
             self.learn(file, len)?;
         }
-        // Its end may still grow.
+        // Index the final blocks in a temporary copy, because they may still grow.
         let mut all = self.clone();
         while (all.ends.len() as u64) * BLOCK < len {
             all.learn(file, len)?;
@@ -274,7 +279,8 @@ impl Index {
         while lines.len() < count {
             let bytes =
                 piece(file, all.start_of(file, from + lines.len() as u64, len)?, BLOCK, len)?;
-            // One without an end is the log's last, or is cut; the next is found by the index.
+            // A chunk without a newline is the log's last line or a truncated long line. The index
+            // locates the next line.
             let whole = memchr::memrchr(b'\n', &bytes).map_or(&bytes[..], |end| &bytes[..end]);
             lines.extend(whole.split(|byte| *byte == b'\n').take(count - lines.len()).map(shown));
         }
@@ -282,11 +288,12 @@ impl Index {
         Ok(v1::Lines { from, lines, total, failing, found, notice: String::new() })
     }
 
-    /// As [`v1::Lines::found`].
+    /// Finds the line number of an annotation's message, as described for [`v1::Lines::found`].
     fn find(&self, file: &BlobFile, message: &str, len: u64) -> io::Result<u64> {
         let (mut plain, is_cut) = (0, message.len() + char::MAX.len_utf8() > FIND_BYTES_MAX);
         for block in (0..self.ends.len()).take_while(|_| !message.is_empty()) {
-            // With the mark of one that begins where the block does.
+            // Start before the block, to include the marker of a message that begins at the block's
+            // first byte.
             let before = if block == 0 { 0 } else { MARK_BYTES_MAX };
             let bytes = piece(
                 file,
@@ -335,7 +342,7 @@ impl Index {
         Ok(())
     }
 
-    /// Where the line of this number begins, bytes.
+    /// The byte offset at which line number `line` starts.
     fn start_of(&self, file: &BlobFile, line: u64, len: u64) -> io::Result<u64> {
         let Some(skipped) = line.checked_sub(2) else { return Ok(0) };
         let block = self.ends.partition_point(|ends| *ends <= skipped);
@@ -346,14 +353,15 @@ impl Index {
     }
 }
 
-/// Up to `max` bytes of the first `len`.
+/// Reads up to `max` bytes at `offset`, without going past `len`.
 fn piece(file: &BlobFile, offset: u64, max: u64, len: u64) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; max.min(len.saturating_sub(offset)) as usize];
     file.read_exact_at(&mut bytes, offset)?;
     Ok(bytes)
 }
 
-/// Not in the name of a test that passed, nor as the end of a word like `thiserror`. A colour ends in `m`.
+/// Rejects an error pattern in the name of a passing test, or at the end of a word such as
+/// `thiserror`. A preceding `m` is allowed, because colour codes end with it.
 fn is_complaint(bytes: &[u8], at: usize) -> bool {
     let near = &bytes[at.saturating_sub(LINE_BYTES_MAX)..at];
     let before = &near[memchr::memrchr(b'\n', near).map_or(0, |it| it + 1)..];
@@ -365,7 +373,7 @@ fn is_complaint(bytes: &[u8], at: usize) -> bool {
 }
 
 fn shown(line: &[u8]) -> String {
-    // Of a long bar of progress what a terminal would show at its end.
+    // For an overlong progress bar, keep only the final text that a terminal would show.
     let line = match line.len() > LINE_BYTES_MAX {
         true => line.rsplit(|byte| *byte == b'\r').find(|it| !it.is_empty()).unwrap_or(line),
         false => line,

@@ -1,13 +1,13 @@
 //! Live logs of attempts: one file per stream, `RUN/JOB/ATTEMPT-STREAM`.
 //!
-//! An append is acknowledged once it is in the file. Files are synced when the attempt ends,
-//! unless its result names the log as a blob. Until then the agent has the whole log, and resends
-//! it from the end of the file after a crash. `kept_logs` removes the files once the log is stored
-//! elsewhere.
+//! An append is acknowledged once it is in the file. Files are synced when the attempt ends, unless
+//! its result refers to the log as a blob. Until then the agent has the whole log, and resends it
+//! from the end of the file after a crash. The `archive` module removes the files once the log is
+//! stored elsewhere.
 //!
-//! Because the agent has the whole log, the files give way when space is short: appends are
-//! acknowledged and dropped. While a file lacks dropped bytes, an empty marker file,
-//! `ATTEMPT-STREAM.truncated`, lies beside it, so that no reader takes the file for the whole log.
+//! Because the agent has the whole log, appends are acknowledged and dropped when disk space is
+//! short. While a file lacks dropped bytes, an empty marker file, `ATTEMPT-STREAM.truncated`,
+//! exists beside it, so that no reader mistakes the file for the whole log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirEntry, File, OpenOptions};
@@ -41,10 +41,11 @@ pub(crate) const PAUSED_NOTICE: &str = "the live log is truncated because the co
 pub(crate) const TRUNCATED_NOTICE: &str =
     "the log is truncated: the rest could not be stored, or the store evicted or lost it";
 
-/// Streams of an attempt, but for the job's own: one for each step and stage.
+/// Maximum number of log streams per attempt, one for each step and action stage. The job's own
+/// stream is additional.
 const STREAMS_MAX: usize = STEPS_PER_JOB_MAX + STAGES_PER_JOB_MAX;
 
-/// Why an append was not taken.
+/// An error from reading or writing a live log.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
     #[error("invalid log stream `{0}`: expected a step number or {JOB_LOG_STREAM}")]
@@ -57,16 +58,17 @@ pub(crate) enum LogError {
     },
 }
 
-/// The logs under one folder.
+/// The live log files on this coordinator.
 #[derive(Debug)]
 pub(crate) struct Logs {
     dir: PathBuf,
-    /// Those being written or followed. Bounded by the live leases and readers.
+    /// The attempts that are being written or followed. Bounded by the number of live leases and
+    /// readers.
     open: Mutex<BTreeMap<Work, Arc<AttemptLog>>>,
-    /// Attempts that were written to since somebody asked for them. Bounded by the leases
-    /// that were live since.
+    /// The attempts written to since the last call of `take_written`. Bounded by the leases active
+    /// in that time.
     written: Mutex<BTreeSet<(RunId, Work)>>,
-    /// What all files take.
+    /// Total size of all log files, in bytes.
     bytes: AtomicU64,
     bytes_max: u64,
     disk: Disk,
@@ -76,17 +78,17 @@ pub(crate) struct Logs {
 #[derive(Debug)]
 struct AttemptLog {
     streams: Mutex<BTreeMap<u32, Stream>>,
-    /// Counts appends, to wake followers.
+    /// Counts appends, to wake readers that follow the log.
     appended: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 struct Stream {
     path: PathBuf,
-    /// None before the first byte, and after the last.
+    /// Open only between the stream's first and last append.
     file: Option<File>,
     len: u64,
-    /// Bytes were written since the last sync.
+    /// Whether bytes were written since the last sync.
     dirty: bool,
     /// The length of the stream on the agent, as far as its appends have shown.
     offered: u64,
@@ -164,7 +166,8 @@ impl Logs {
         Ok(taken)
     }
 
-    /// Up to `max` bytes of the stream from `offset`. Empty at its end.
+    /// Reads up to `max` bytes of the stream from `offset`. Returns no bytes at the end of the
+    /// stream.
     pub(crate) fn read(
         &self,
         run: RunId,
@@ -179,14 +182,14 @@ impl Logs {
             let mut bytes = vec![0; max];
             let len = read_at(&file, &mut bytes, offset)?;
             bytes.truncate(len);
-            // It may wait for a slow reader.
+            // Free the unused capacity, because the buffer may be held for a slow reader.
             bytes.shrink_to_fit();
             Ok(bytes)
         });
         read.map_err(|source| LogError::Io { path, source })
     }
 
-    /// The attempt's streams that have bytes, by number, with their lengths.
+    /// The number and length of each of the attempt's stream files, sorted by number.
     pub(crate) fn streams(&self, run: RunId, work: Work) -> Result<Vec<(u32, u64)>, LogError> {
         let dir = self.job_dir(run, work);
         let prefix = format!("{}-", work.attempt);
@@ -210,13 +213,13 @@ impl Logs {
         self.file(run, work, stream).with_extension(TRUNCATED).exists()
     }
 
-    /// Changes with every append to the attempt, until it ends.
+    /// Returns a receiver that changes on every append, until the attempt ends.
     pub(crate) fn follow(&self, work: Work) -> watch::Receiver<u64> {
         self.attempt(work).appended.subscribe()
     }
 
-    /// The attempt has ended: makes durable what `covered` (streams and bytes that its
-    /// result names) does not, and forgets it.
+    /// Closes an attempt that has completed. Syncs each stream that has more bytes than its entry
+    /// in `covered`, the lengths of the result's log blobs.
     pub(crate) fn finish(&self, work: Work, covered: &BTreeMap<u32, u64>) -> Result<(), LogError> {
         let Some(attempt) = self.open.lock().remove(&work) else {
             return Ok(());
@@ -232,31 +235,31 @@ impl Logs {
         Ok(())
     }
 
-    /// Whether anything of the attempt is in memory: written or followed since the start.
+    /// Whether the attempt is tracked in memory, because it has been written or followed.
     pub(crate) fn is_open(&self, work: Work) -> bool {
         self.open.lock().contains_key(&work)
     }
 
-    /// The lease was lost: forgets the attempt and wakes its followers. What was not
-    /// synced is nobody's result.
+    /// Closes an attempt whose lease was lost, and wakes its readers. Nothing is synced, because no
+    /// result depends on the files.
     pub(crate) fn close(&self, work: Work) {
         if let Some(attempt) = self.open.lock().remove(&work) {
             attempt.appended.send_modify(|count| *count += 1);
         }
     }
 
-    /// Whether half of the room is taken: what is elsewhere as well had better go.
+    /// Whether more than half of the space for logs is used, so that files with another copy should
+    /// be deleted.
     pub(crate) fn is_crowded(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) > self.bytes_max / 2
     }
 
-    /// The attempts that were written to since the last call.
+    /// Returns the attempts that were written to since the last call.
     pub(crate) fn take_written(&self) -> BTreeSet<(RunId, Work)> {
         std::mem::take(&mut *self.written.lock())
     }
 
-    /// The attempts that have a log here, whenever it was written. Runs may be retired
-    /// meanwhile.
+    /// Lists all attempts that have log files on disk. Tolerates runs being deleted concurrently.
     pub(crate) fn attempts(&self) -> io::Result<BTreeSet<(RunId, Work)>> {
         let mut found = BTreeSet::new();
         for run in self.runs()? {
@@ -275,8 +278,8 @@ impl Logs {
         Ok(found)
     }
 
-    /// Removes the streams of an attempt that is over of which `is_elsewhere` says, by number
-    /// and length, that all of it is.
+    /// Deletes a finished attempt's stream files. Only streams for which
+    /// `is_elsewhere(stream, len)` confirms a complete copy are deleted.
     pub(crate) fn remove(
         &self,
         run: RunId,
@@ -292,18 +295,18 @@ impl Logs {
                 self.forget_bytes(len);
             }
         }
-        // Only those that are empty by now.
+        // These calls succeed only for empty directories.
         let _ = std::fs::remove_dir(self.job_dir(run, work));
         let _ = std::fs::remove_dir(self.run_dir(run));
         Ok(())
     }
 
-    /// Where the bytes of a stream are.
+    /// The path of a stream's file.
     pub(crate) fn file(&self, run: RunId, work: Work, stream: u32) -> PathBuf {
         self.job_dir(run, work).join(format!("{}-{stream}", work.attempt))
     }
 
-    /// Removes the logs of a run that was retired.
+    /// Deletes the logs of a run that has been deleted.
     pub(crate) fn remove_run(&self, run: RunId) -> io::Result<()> {
         let bytes = self.bytes_of(run)?;
         match std::fs::remove_dir_all(self.run_dir(run)) {
@@ -312,7 +315,7 @@ impl Logs {
         }
     }
 
-    /// What the logs of a run take.
+    /// Total size of a run's log files, in bytes.
     fn bytes_of(&self, run: RunId) -> io::Result<u64> {
         let mut bytes = 0;
         for job in entries(&self.run_dir(run))? {
@@ -335,7 +338,7 @@ impl Logs {
         let _ = self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
-    /// The runs that have logs here.
+    /// The runs that have log files on disk.
     pub(crate) fn runs(&self) -> io::Result<Vec<RunId>> {
         let mut runs = Vec::new();
         for entry in std::fs::read_dir(&self.dir)? {
@@ -365,7 +368,8 @@ impl Logs {
 }
 
 impl Stream {
-    /// Writes what of `data` lies beyond the end, `room` bytes at most. How many were written.
+    /// Writes up to `room` bytes of the part of `data` that lies beyond the end of the file.
+    /// Returns the number of bytes written.
     fn extend(&mut self, offset: u64, data: &[u8], room: u64) -> io::Result<u64> {
         let known = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX);
         let new = data.get(known..).unwrap_or_default();
@@ -424,7 +428,7 @@ fn open_for_append(path: &Path) -> io::Result<File> {
     }
 }
 
-/// What is in the folder: nothing where it is gone by now, or none.
+/// Lists a directory. Returns nothing if `dir` is missing or is not a directory.
 fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
     match std::fs::read_dir(dir) {
         Ok(found) => found.collect(),

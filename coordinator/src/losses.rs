@@ -15,38 +15,43 @@ use steading_core::{Job, Lease, State};
 use steading_model::{AgentId, FailureClass};
 use tokio::time::Instant;
 
-/// For so long after a loss other agents are preferred.
+/// How long placement prefers other agents after a loss.
 const AVOIDED_FOR: Duration = Duration::from_secs(600);
-/// So many losses, one after the other, are told of, for so long after the last one.
+/// Number of consecutive losses at which operators are warned. The warning lasts for `WARNING_TTL`
+/// after the last loss.
 const TOLD_FROM: u32 = 3;
 const TOLD_FOR: Duration = Duration::from_secs(3_600);
 
-/// So many starts are told of, each within so long of the one before, and until so long after the last.
+/// Number of consecutive restarts at which operators are warned. Each restart must follow the
+/// previous one within `STARTS_WITHIN`, which is also how long the warning lasts.
 const STARTS_TOLD_FROM: u32 = 10;
 const STARTS_WITHIN: Duration = Duration::from_secs(15);
 
-/// What this leader has heard of them.
+/// The job losses and restarts of each agent, as seen by this leader.
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
     in_a_row: Mutex<BTreeMap<AgentId, InARow>>,
-    /// Of those that have just started anew: how often in a row, and when last.
+    /// For each agent that restarted recently: the number of consecutive restarts and the time of
+    /// the last.
     starts: Mutex<BTreeMap<AgentId, (u32, Instant)>>,
 }
 
 #[derive(Debug)]
 struct InARow {
-    /// Those of jobs that it held at once count as one.
+    /// Consecutive losses. Jobs that the agent held at the same time count as one loss.
     count: u32,
-    /// A job that it lost has come to its own end elsewhere: the cause is not in that.
+    /// Whether a lost job has since finished on another agent, which shows that the job was not the
+    /// cause.
     is_to_blame: bool,
-    /// Of the last one: when, the version of the state then, and the command that shows its log.
+    /// The time of the last loss. The next fields hold the state version at that time and the
+    /// command that shows the attempt's log.
     at: Instant,
     version: u64,
     log: String,
 }
 
 impl Losses {
-    /// The attempt has ended so; without a class it has succeeded.
+    /// Records how an attempt ended. A `class` of `None` means success.
     pub(crate) fn note(&self, state: &State, lease: Lease, class: Option<FailureClass>) {
         let Some((job, agent)) = state.leased_job(lease).and_then(|it| Some((it, it.agent?)))
         else {
@@ -72,7 +77,8 @@ impl Losses {
         }
     }
 
-    /// It is starting anew: with that it loses what it holds, and else it may be mended.
+    /// Records that an agent has restarted. Any lease that it holds counts as a loss. If it holds
+    /// none, its losses are cleared, because the restart may have fixed it.
     pub(crate) fn note_start(&self, state: &State, agent: AgentId) {
         let mut starts = self.starts.lock();
         starts.retain(|_, (_, at)| at.elapsed() < STARTS_WITHIN);
@@ -85,19 +91,19 @@ impl Losses {
         }
     }
 
-    /// Another leader hears of them from now on.
+    /// Clears all recorded losses after a change of leader.
     pub(crate) fn forget_all(&self) {
         self.in_a_row.lock().clear();
     }
 
-    /// Those that get a job only where no other has room for it.
+    /// The agents that should get a job only if no other agent has capacity.
     pub(crate) fn avoided(&self) -> BTreeSet<AgentId> {
         let mut all = self.in_a_row.lock();
         all.retain(|_, it| it.at.elapsed() < TOLD_FOR);
         all.iter().filter(|(_, it)| it.at.elapsed() < AVOIDED_FOR).map(|(id, _)| *id).collect()
     }
 
-    /// What operators are told of the agent, if anything.
+    /// The warning to show operators about this agent, if any.
     pub(crate) fn told(&self, agent: AgentId) -> Option<String> {
         if let Some((count @ STARTS_TOLD_FROM.., at)) = self.starts.lock().get(&agent).copied()
             && at.elapsed() < STARTS_WITHIN

@@ -1,17 +1,18 @@
-//! What only the leader knows of a run, at a replica that follows it: the steps of running
-//! attempts, and what queued jobs wait for. A hint, for those who watch the run here.
+//! Mirrors step progress and wait reasons from the leader, so that a follower can serve complete
+//! run watches. Only the leader has this data, and it is never stored.
 //!
-//! The protocol: as long as somebody watches a run here while another replica leads, one
-//! `WatchRun` of it is open at the leader, however many watch, from the version that this
-//! replica has. Of its events the steps and the sentences are kept, by job and attempt;
-//! rows, conclusions and tokens come from this replica's own state alone, so that a watch
-//! says nothing that is not committed, and goes on without a leader.
+//! While any client watches a run on a follower, the follower keeps one `WatchRun` stream open to
+//! the leader. It takes only progress and wait reasons from that stream. Rows, conclusions and
+//! tokens come from the follower's own state, so a watch shows only committed data and keeps
+//! working without a leader.
 //!
-//! What can go wrong: what comes late, of an attempt that is over, is not shown. What is
-//! lost with the stream comes again with the next one, whole. What comes twice changes
-//! nothing. An old leader is left as soon as another one is known, and what it said is
-//! forgotten. A leader that follows by now refuses, for [`HOP`] says that it must not ask
-//! another one: two confused replicas never watch each other. Nothing of it is on a disk.
+//! # Failure handling
+//!
+//! - Late updates for a finished attempt are not shown, and duplicates change nothing.
+//! - Updates lost with a broken stream are sent again in full on the next stream.
+//! - When the leader changes, the follower discards the old leader's data and switches.
+//! - A former leader rejects the request instead of mirroring in turn, because it carries the
+//!   [`HOP`] header. Two followers therefore never watch each other.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -33,13 +34,14 @@ use crate::progress::STEPS_MAX;
 use crate::replica::Replica;
 use crate::run_watch::RunWatch;
 
-/// Before the leader is asked again that ended a stream.
+/// Delay before reconnecting after the stream from the leader fails.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Largest event, bytes: a run with as many jobs as one event may have.
+/// Maximum size of a watch event, in bytes. Large enough for an event with the maximum number of
+/// jobs.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The runs that are watched here while another replica leads. Clones share them.
+/// Mirrors the runs that clients watch on this coordinator. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Mirror {
     pub(crate) replica: Replica,
@@ -47,38 +49,38 @@ pub(crate) struct Mirror {
     pub(crate) forward: Forward,
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) tasks: TaskTracker,
-    /// Each as long as somebody watches it.
+    /// An entry is live for as long as any client watches its run.
     pub(crate) runs: Arc<Mutex<BTreeMap<RunId, Weak<Mirrored>>>>,
 }
 
-/// One run, in the hands of those who watch it.
+/// The mirrored data of one run, shared by its watchers.
 #[derive(Debug)]
 pub(crate) struct Mirrored {
     told: Arc<Mutex<Told>>,
-    /// Ends the task that asks the leader.
+    /// Stops the mirroring task when the last watcher is dropped.
     _asking: DropGuard,
 }
 
 #[derive(Debug, Default)]
 struct Told {
     jobs: BTreeMap<JobId, Live>,
-    /// Counts changes.
+    /// Incremented on every change.
     sequence: u64,
 }
 
-/// What the leader said of a job.
+/// The leader's latest progress and wait reason for one job.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Live {
     attempt: u32,
     steps: Vec<v1::StepProgress>,
     waiting: String,
     wait: Option<v1::Wait>,
-    /// Of the last change.
+    /// The sequence number of this job's last change.
     sequence: u64,
 }
 
 impl Mirror {
-    /// The run's, from now on as long as somebody holds it.
+    /// Returns the run's mirror, which stays up to date for as long as the handle is held.
     pub(crate) fn of(&self, run: RunId) -> Arc<Mirrored> {
         let mut runs = self.runs.lock();
         if let Some(known) = runs.get(&run).and_then(Weak::upgrade) {
@@ -99,7 +101,8 @@ impl Mirror {
     async fn ask(&self, run: RunId, told: &Mutex<Told>) {
         loop {
             let Some(leader) = self.leadership.clone().settled().await else {
-                // Agents tell this one.
+                // This coordinator is the leader and receives progress directly, so wait for its
+                // term to end.
                 if let Ok(term) = self.leadership.term() {
                     term.over().await;
                 }
@@ -114,11 +117,11 @@ impl Mirror {
         }
     }
 
-    /// Ends where the leader knows the run no more.
+    /// Keeps a stream to `leader` open until the run ends or is not found.
     async fn keep_asking(&self, leader: &Leader, run: RunId, told: &Mutex<Told>) {
         loop {
             match self.ask_once(leader, run, told).await {
-                // It ended, and this replica will hear of it.
+                // The run has ended, which this coordinator will learn through Raft.
                 Ok(()) => return,
                 Err(status) if status.code() == Code::NotFound => return,
                 Err(status) => {
@@ -156,7 +159,8 @@ impl Mirror {
 }
 
 impl Mirrored {
-    /// Adds to the message what the leader said of the attempt that the row is at.
+    /// Adds the mirrored progress or wait reason to `wire`, if it belongs to the job's current
+    /// attempt.
     pub(crate) fn add_to(&self, wire: &mut v1::Job) {
         let told = self.told.lock();
         let live = told.jobs.get(&JobId::from_counter(wire.job_id));
@@ -172,7 +176,7 @@ impl Mirrored {
         }
     }
 
-    /// Jobs of which something was said after `sequence`, and what to ask with next.
+    /// Returns the jobs that changed after `sequence`, and the sequence number for the next call.
     pub(crate) fn changed_since(&self, sequence: u64) -> (Vec<JobId>, u64) {
         let told = self.told.lock();
         let changed = told.jobs.iter().filter(|(_, live)| live.sequence > sequence);
@@ -181,7 +185,7 @@ impl Mirrored {
 }
 
 impl Told {
-    /// Whether anything is new.
+    /// Merges jobs received from the leader. Returns whether anything changed.
     fn take_in(&mut self, jobs: Vec<v1::Job>) -> bool {
         let before = self.sequence;
         for wire in jobs {

@@ -30,8 +30,10 @@ const FUNCTION: DigestFunction = DigestFunction::Blake3;
 /// Limit on the finished runs that an eviction examines, because an upload waits for the eviction.
 const ENDED_RUNS_MAX: usize = 1_000;
 
-/// Lists them; none while the state may not be all there, or something cannot be read that
-/// may be read later: nobody can tell now, and nothing goes. Blocks.
+/// Lists the blobs that the local store must not evict. Blocks.
+///
+/// Returns `None` if the state may be incomplete or a read fails temporarily. The caller must then
+/// evict nothing.
 pub(crate) fn in_own_store(
     replica: &Replica,
     documents: &Weak<Documents>,
@@ -67,7 +69,8 @@ pub(crate) fn in_own_store(
     list().inspect_err(unknown).ok()
 }
 
-/// Lists the logs and artifacts of finished runs that fit into `room` bytes of the disk. Blocks.
+/// Lists the logs and artifacts of finished runs that fit into `budget_bytes` of disk space.
+/// Blocks.
 ///
 /// The next item always goes to the project that has the fewest bytes once it gets its item. A
 /// project therefore loses nothing to another project while it stays within an equal share.
@@ -91,7 +94,8 @@ fn by_ended_runs(
             }
         }
         let Some(Reverse((_, project, mut blobs))) = next.pop() else { break };
-        // Projects of early releases share one space.
+        // Legacy projects share one cache namespace, so another project may already have added
+        // these blobs.
         blobs.retain(|it| !named.contains(it));
         if let Some(left) = room.checked_sub(bytes(&blobs)) {
             used[project] += room - left;
@@ -162,7 +166,8 @@ pub(crate) fn evicted_artifacts(front: &Front, state: &State, run: &Run) -> Vec<
     artifacts.map(|(name, _)| name.to_owned()).collect()
 }
 
-/// Their files and provenance, and the sources on which they are promoted. Blocks.
+/// Returns the GC roots of releases: their files, their provenance, and the sources needed to
+/// promote them. Blocks.
 pub(crate) fn by_releases(
     documents: &Arc<Documents>,
     state: &State,
@@ -183,7 +188,8 @@ pub(crate) fn by_releases(
     Ok(roots)
 }
 
-/// The runners of forges, and the payloads of events that can still start something.
+/// Returns the GC roots of forges: the bridges' runner binaries, and the payloads of events that
+/// may still start a run.
 pub(crate) fn by_forges(state: &State) -> impl Iterator<Item = (Space, Root)> {
     let runners = state.bridges().filter_map(|(_, bridge)| {
         Some((bridge.definition.project.id.into(), Root::Tree(bridge.runner.as_ref()?.root)))
@@ -197,11 +203,14 @@ pub(crate) fn by_forges(state: &State) -> impl Iterator<Item = (Space, Root)> {
     runners.chain(events.map(|(project, it)| (project.into(), Root::Blob(it.definition.payload))))
 }
 
-/// What is gone or unreadable for ever names nothing: the run fails where it needs it. Blocks.
+/// Returns the GC roots of a run. Blocks.
+///
+/// A document that is missing or permanently unreadable contributes no roots. The run fails when it
+/// needs that document.
 ///
 /// # Errors
 ///
-/// The store failed, so that what it names is not known.
+/// The store failed, so the roots are unknown.
 pub(crate) fn by_run(
     documents: &ProjectDocuments,
     state: &State,
@@ -234,7 +243,7 @@ pub(crate) fn by_run(
     Ok(blobs.into_iter().map(Root::Blob).chain(trees.into_iter().map(Root::Tree)).collect())
 }
 
-/// All blobs that these reach in the store. Blocks.
+/// Returns all blobs that are reachable from `roots`. Blocks.
 pub(crate) fn below(front: &Front, roots: BTreeSet<Root>) -> Result<HashSet<Digest>, TreeError> {
     let mut blobs = HashSet::new();
     for root in roots {

@@ -1,5 +1,7 @@
-//! What a coordinator shows of itself to those who watch farms. What only the leader knows is zero elsewhere,
-//! so that sums are right. No run, job, agent or project is named, however many there are.
+//! Describes the coordinator's metrics and records those for finished runs.
+//!
+//! Followers report zero for values that only the leader has, so that sums over all coordinators
+//! are correct. No label names a run, job, agent or project, which keeps cardinality bounded.
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
 use steading_base::now_ms;
@@ -7,7 +9,7 @@ use steading_core::{JobStatus, State};
 use steading_model::{RunId, Timestamp};
 use steading_proto::tls::Identity;
 
-/// What is shown, for whoever reads it.
+/// Registers the unit and help text of every metric.
 pub fn describe() {
     for (name, unit, what) in [
         ("steading_leader", Unit::Count, "Whether this coordinator is the leader (1) or not (0)."),
@@ -123,23 +125,24 @@ pub fn describe() {
 
 const CERTIFICATE: &str = "steading_certificate_life_left_ratio";
 
-/// What is shown of a coordinator that has not started yet.
+/// Reports the coordinator as not ready until startup completes.
 pub fn observe_start() {
     metrics::gauge!("steading_coordinator_ready").set(0.0);
 }
 
-/// Shows how much is left of the certificate of this process, an agent's too: one alert is for both.
+/// Reports the remaining lifetime of this process's certificate. Agents use the same metric, so
+/// that one alert covers both roles.
 pub fn observe_certificate(identity: &Identity) {
     let now = Timestamp::from_ms(now_ms());
     metrics::gauge!(CERTIFICATE).set(identity.current().certified.life_left(now));
 }
 
-/// A run has ended, with all that it needed.
+/// Records the metrics of a finished run and its jobs.
 pub(crate) fn run_ended(state: &State, run: RunId) {
     let Some(result) = state.run(run).and_then(|run| run.conclusion) else { return };
     counter!("steading_runs_total", "result" => result.as_str()).increment(1);
     let (mut preemptions, mut retries) = (0, 0);
-    // What a retry kept was counted before.
+    // Skip jobs that a retry kept, because they were counted when the run ended before.
     let retried = state.run(run).and_then(|run| run.retried);
     for job in state.jobs_of(run).filter(|job| Some(job.finished) >= retried) {
         preemptions += u64::from(job.preemptions);

@@ -1,4 +1,4 @@
-//! What an agent is offered: the job's spec and its secrets.
+//! Builds the offer that hands a lease to an agent, with the job's specification and secrets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,23 +16,24 @@ use crate::intake::documents::{DocumentError, Documents, SPEC, unreadable};
 use crate::replica::Replica;
 use crate::waited::Waited;
 
-/// Specs up to this many bytes travel in the offer; larger ones are fetched.
+/// Specifications up to this many bytes are sent in the offer. The agent fetches larger ones from
+/// the store.
 const INLINE_SPEC_BYTES_MAX: usize = 256 << 10;
 
-/// How long what an offer needs is asked for where the origin is away. Shorter than a
-/// lease: the job is better off in the queue than lost with its lease, which counts.
+/// How long loading an offer's data is retried while the object store is unavailable. Shorter than
+/// a lease, because requeuing the job is free and an expired lease uses up an attempt.
 const ORIGIN_WAIT: Duration = Duration::from_secs(5);
-/// Before it is asked for again.
+/// Delay between tries to load an offer's data.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// What became of an offer.
+/// The result of preparing an offer.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "it is nearly always the large one")]
 pub(crate) enum Offered {
     Ready(v1::Offer),
-    /// The lease is no longer held, or its job cannot be offered at all, and has ended.
+    /// The lease has ended, or the job can never be offered and has been failed.
     Nothing,
-    /// What it needs cannot be had for now.
+    /// The job's data is temporarily unavailable.
     NotNow,
 }
 
@@ -44,7 +45,7 @@ struct Secrets {
     repeatable: Vec<String>,
 }
 
-/// Makes offers of leases.
+/// Builds offers for leases.
 #[derive(Clone, Debug)]
 pub(crate) struct Offers {
     pub(crate) replica: Replica,
@@ -53,8 +54,8 @@ pub(crate) struct Offers {
 }
 
 impl Offers {
-    /// The offer of this lease. Where the job cannot be offered at all, its attempt ends
-    /// here, with the reason. It may take as long as the origin does.
+    /// Builds the offer for a lease. Fails the attempt if the job can never be offered. May take as
+    /// long as a request to the object store.
     pub(crate) async fn offer(&self, lease: Lease) -> Offered {
         let until = Instant::now() + ORIGIN_WAIT;
         loop {
@@ -84,8 +85,8 @@ impl Offers {
         }
     }
 
-    /// The job's spec, and of the run's secrets those that it names and may see. From memory,
-    /// mostly: what was planned a moment ago.
+    /// Loads the job's specification and the secrets that it references and may read. A recently
+    /// planned job is usually served from the cache.
     async fn documents_of(
         &self,
         state: &Arc<State>,
@@ -111,12 +112,12 @@ impl Offers {
         let read = blocking(move || {
             let parsed = documents.submission(&submission)?;
             let (own, bytes) = (documents.secrets(&parsed)?, documents.spec(&spec)?);
-            // A caller may give some that the run does not have.
+            // Even in a run without secrets, a calling job can pass secrets to a reusable workflow.
             if own.is_empty() && !has_shared && parsed.submission.called.is_empty() {
                 return Ok((bytes, Secrets::default()));
             }
             let (spec, mut secrets) = (documents.whole_spec(&spec)?, BTreeMap::clone(&own));
-            // What the submission brings is stronger.
+            // The submission's own secrets take precedence over the project's.
             let is_own = |name: &str| own.keys().any(|own| own.eq_ignore_ascii_case(name));
             let shared = state.run(run).into_iter().flat_map(|run| state.secrets_of(run));
             for (project, name, sealed) in shared.filter(|it| spec.may_read(it.1) && !is_own(it.1))
@@ -128,19 +129,21 @@ impl Offers {
                 let value = value.map_err(|error| DocumentError::CallersSecrets(lost(error)))?;
                 secrets.insert(name.to_owned(), value);
             }
-            // By value, because a calling job can pass a secret on under another name.
+            // Match repeatable secrets by value, because a calling job can pass a secret on under
+            // another name.
             let repeatable = state.run(run).into_iter().flat_map(|it| state.repeatable_secrets(it));
             let repeatable = repeatable.filter(|name| !is_own(name));
             let repeatable = Vec::from_iter(repeatable.filter_map(|it| secrets.get(it)));
-            // The forge token is no credential under another name either, unless its value is also
-            // stored as another secret.
+            // The forge token does not count as a credential under another name either, unless its
+            // value is also stored as another secret.
             let is_token = |name: &str| name.eq_ignore_ascii_case(TOKEN);
             let token = secrets.iter().find(|(name, _)| is_token(name)).map(|(_, value)| value);
             let token =
                 token.filter(|token| secrets.values().filter(|it| it == token).count() == 1);
             let mut secrets =
                 spec.visible_secrets(&secrets).map_err(DocumentError::CallersSecrets)?;
-            // The environment's are the strongest, and no caller has to pass them on, as on GitHub.
+            // As on GitHub, an environment's secrets take precedence over all others, and a caller
+            // need not pass them on.
             let is_named = |name: &str| {
                 spec.reads_secrets.as_ref().is_none_or(|it| it.contains(&name.to_lowercase()))
             };
@@ -172,7 +175,7 @@ impl Offers {
         let outcome = Outcome::failure(FailureClass::Config, &why);
         if let Err(error) = self.replica.propose(Proposal::CompleteAttempt { lease, outcome }).await
         {
-            // The lease expires, and the next attempt ends up here again.
+            // The lease will expire, and the next attempt will fail here again.
             tracing::warn!(%error, "cannot fail a job that could not be offered");
         }
     }

@@ -4,7 +4,8 @@
 //! coordinators must find the marker there. Otherwise a directory of the same name on another
 //! machine, or a directory that is not mounted yet, would split the cluster's blobs while each half
 //! looked healthy. A coordinator that has seen the marker once requires it from then on. A copy of
-//! the object store contains the marker too, so the `signs` module detects copies separately.
+//! the object store contains the marker too, so the `store_probes` module detects copies
+//! separately.
 //!
 //! A coordinator with a failing object store gives up leadership only if its own health check of
 //! the store fails and another voting coordinator can use the store. Failures to read or write job
@@ -29,26 +30,28 @@ use crate::replica::{Bar, FIRST_REPLICA, Membership, Replica};
 use crate::signs::Signs;
 use crate::{run_objects, takeover};
 
-/// In the data directory: this group's origin was seen.
+/// File in the data directory that holds the ID of the cluster whose object store this coordinator
+/// has seen.
 const SEEN: &str = "origin-seen";
 
-/// How long an origin may take to show that it is there.
+/// Timeout for a health check of the object store.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
 /// Pause between health checks of the object store, in a cluster of several coordinators.
 const PERIOD: Duration = Duration::from_secs(3);
 
-/// After so many looks in vain it hands over: by then the others have tried as well.
+/// Number of consecutive failed health checks before a coordinator gives up leadership. By then the
+/// other coordinators have run their own checks.
 const FAILED_LOOKS_MAX: u32 = 3;
 
 const NO_ANSWER: &str = "the object store is not responding";
 
-/// Checks that the origin, if there is one, is the group's, and makes it so for the first
-/// replica of a new group.
+/// Checks at startup that the object store belongs to this cluster. The first replica of a new
+/// cluster initializes the store instead.
 ///
 /// # Errors
 ///
-/// The origin is another one, cannot be reached, or is missing where it must be shared.
+/// The object store belongs to another cluster, is unreachable, or is required but not configured.
 pub(crate) async fn settle(
     front: &Front,
     config: &Config,
@@ -78,8 +81,8 @@ pub(crate) async fn settle(
     takeover::check(origin, &cluster).await?;
     let seen = std::fs::read_to_string(data_dir.join(SEEN)).unwrap_or_default();
     match seen.trim() {
-        // Seen by this group, or by the one that it goes on from: this one may have to
-        // be made known there first, but the place is the same.
+        // Check the marker of the recorded cluster, which may be this cluster's predecessor before
+        // a restore. This cluster's own marker may not exist yet, but the store must be the same.
         known if !known.is_empty() => check(origin, known).await?,
         _ if replica != FIRST_REPLICA => check(origin, &cluster).await?,
         _ => (),
@@ -89,7 +92,8 @@ pub(crate) async fn settle(
             if seen.is_empty() && !config.another_farm {
                 found_once(origin, data_dir).await?;
             }
-            // This coordinator may have been alone so far, and its store the origin.
+            // The coordinator may have run without an object store until now, so upload its local
+            // data.
             let (blobs, results) = front
                 .publish_all()
                 .await
@@ -115,7 +119,8 @@ pub(crate) async fn settle(
     Ok(())
 }
 
-/// The audit trail, pins and entries of caches, which it has kept itself so far.
+/// Uploads the objects that the coordinator stored locally: the audit log, pinned actions and cache
+/// entries.
 async fn publish_objects(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
     let Some(own) = own_objects(data_dir)? else { return Ok(()) };
     for it in own.list_objects(&[]).await? {
@@ -125,17 +130,18 @@ async fn publish_objects(origin: &Origin, data_dir: &Path) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Of a coordinator that has had no origin so far.
+/// Opens the local object directory of a coordinator that has never used an object store.
 pub(crate) fn own_objects(data_dir: &Path) -> Result<Option<Origin>, OriginError> {
     let own = data_dir.join(OWN_OBJECTS);
     (own.is_dir() && !data_dir.join(SEEN).exists()).then(|| Origin::directory(&own)).transpose()
 }
 
-/// Refuses before a replica is made: with one in its directory it would join nobody afterwards.
+/// Checks that this coordinator may create a new farm. Call this before creating the replica,
+/// because a data directory with a replica can no longer join a cluster.
 ///
 /// # Errors
 ///
-/// The origin is another farm's, or cannot be reached.
+/// The object store belongs to another farm, or is unreachable.
 pub(crate) async fn may_found(config: &Config) -> anyhow::Result<()> {
     let is_new = !config.another_farm && !config.data_dir.join(SEEN).exists();
     let Some(setting) = config.object_store.clone().filter(|_| is_new) else { return Ok(()) };
@@ -144,8 +150,8 @@ pub(crate) async fn may_found(config: &Config) -> anyhow::Result<()> {
     found_once(&origin, &config.data_dir).await
 }
 
-/// A coordinator that lost its directory, or whose disk is not mounted, would begin a farm of its own
-/// where agents and people look for theirs.
+/// Fails if the object store already belongs to a farm. Otherwise a coordinator with a lost or
+/// unmounted data directory would create a new farm at the existing farm's address.
 async fn found_once(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
     let farms = origin.list_objects(&["clusters"]).await?;
     let Some(farm) = farms.first() else { return Ok(()) };
@@ -160,14 +166,14 @@ async fn found_once(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
     )
 }
 
-/// Notes which group's origin this directory's coordinator must find. Blocks.
+/// Records in the data directory that the object store must belong to `cluster`. Blocks.
 pub(crate) fn expect(data_dir: &Path, cluster: &str) -> anyhow::Result<()> {
     let note = data_dir.join(SEEN);
     std::fs::write(&note, format!("{cluster}\n"))
         .with_context(|| format!("cannot write `{}`", note.display()))
 }
 
-/// Whether this is the origin that the group shares. For whoever is about to join it.
+/// Checks that the object store contains the marker of `cluster`.
 ///
 /// # Errors
 ///
@@ -182,11 +188,11 @@ pub(crate) async fn check(origin: &Origin, cluster: &str) -> Result<(), OriginEr
     }
 }
 
-/// Whether the origin, if there is one, answers just now.
+/// Checks that the object store responds. Succeeds if no object store is configured.
 ///
 /// # Errors
 ///
-/// Why not, as it is said of a coordinator.
+/// A description of the problem, for the coordinator's status.
 pub(crate) async fn is_usable(front: &Front, cluster: &str) -> Result<(), String> {
     let Some(origin) = front.origin() else { return Ok(()) };
     let answer = tokio::time::timeout(ANSWER_MAX, check(origin, cluster)).await;
@@ -197,16 +203,18 @@ fn unusable(error: OriginError) -> String {
     format!("the object store is unusable: {:#}", anyhow::Error::from(error))
 }
 
-/// The same, and whether it takes what is written. A coordinator is ready without that: runs can be read and cancelled.
+/// Like [`is_usable`], but also fails if recent reads or writes failed or the store's disk is full.
+/// Readiness does not depend on this check, because runs can still be viewed and cancelled.
 ///
 /// # Errors
 ///
-/// As [`is_usable`].
+/// See [`is_usable`].
 pub(crate) async fn is_writable(front: &Front, cluster: &str, disk: &Disk) -> Result<(), String> {
     is_usable(front, cluster).await?;
     let Some(origin) = front.origin() else { return Ok(()) };
     took_writes(origin).and(gave_reads(origin))?;
-    // In an idle farm no write tells of it.
+    // Check the disk directly, because an idle farm has no failing write that would reveal the
+    // problem.
     let (Some(dir), disk) = (origin.dir().map(Path::to_owned), disk.clone()) else { return Ok(()) };
     let look = tokio::time::timeout(ANSWER_MAX, blocking(move || disk.trouble_of(&dir))).await;
     match look.map_err(|_| NO_ANSWER)? {
@@ -229,12 +237,15 @@ fn took_writes(origin: &Origin) -> Result<(), String> {
     })
 }
 
-/// Tells the others whether this coordinator can use the origin, and leaves the lead and the serving of blobs to one that can.
-/// Where none can, the lead stays. Writes cost money: they are tried only while somebody has trouble.
+/// Monitors the object store and reports its health to the other coordinators.
+///
+/// If the store is unusable here but usable for another voter, this coordinator gives up leadership
+/// and redirects blob requests. If no voter can use the store, leadership stays. Test writes cost
+/// money, so they run only while some coordinator reports a problem.
 ///
 /// # Errors
 ///
-/// None: it never ends.
+/// Never returns.
 pub(crate) async fn watch(
     origin: Origin,
     peers: Arc<Peers>,
@@ -246,7 +257,8 @@ pub(crate) async fn watch(
         let who = seen.as_ref().err().map(|(who, _)| *who);
         let seen = seen.map_err(|(_, why)| why);
         failed = if seen.is_err() { failed.saturating_add(1) } else { 0 };
-        // What fails though the look goes well is told of, and would be no better for the next leader.
+        // Report failed data reads and writes, but do not count them as failed health checks. The
+        // next leader would have the same problem.
         let why = seen.and(took_writes(&origin)).and(gave_reads(&origin)).err().unwrap_or_default();
         if failed == FAILED_LOOKS_MAX {
             tracing::error!(why, "the object store keeps failing its health check");
@@ -257,7 +269,8 @@ pub(crate) async fn watch(
             |(id, why): (&u64, &String)| why.is_empty() && replica.membership().votes(*id);
         let gives_way = match peers.is_with_most() {
             Ok(()) => failed >= FAILED_LOOKS_MAX && others.iter().any(can_lead),
-            // At once, and to whoever comes back: what is written into a copy is lost.
+            // This coordinator uses a copy of the object store, where writes would be lost. Give up
+            // leadership at once, even if no other coordinator is currently reachable.
             Err(_) => others.is_empty() || others.iter().any(can_lead),
         };
         replica.bar(Bar::Origin, gives_way);
@@ -280,12 +293,13 @@ pub(crate) async fn watch(
             peers.is_with_most().map_err(|why| (Turned::All, why))?;
             if !said.is_empty() {
                 origin.leave_sign(sign).await.map_err(|it| (Turned::Writers, unusable(it)))?;
-                // Rights to delete are not needed for runs.
+                // Ignore errors, because runs do not need permission to delete.
                 let _ = origin.remove_sign(sign).await;
             }
             Ok(())
         });
-        // No other look begins meanwhile: at a directory that hangs each would keep a thread.
+        // Keep waiting for the same check. On a hung directory, each new check would block another
+        // thread.
         let seen = loop {
             match tokio::time::timeout(2 * ANSWER_MAX, &mut look).await {
                 Ok(seen) => break seen,

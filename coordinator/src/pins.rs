@@ -1,5 +1,7 @@
-//! Which commit an action is in a run. The first answer stands: it is an object that is created
-//! only if absent, so all jobs and attempts get the same one, whoever leads; also in a farm that was restored.
+//! Pins each third-party action to one commit for the duration of a run.
+//!
+//! The first resolution wins, because the pin is an object that is created only if absent. All jobs
+//! and attempts therefore use the same commit, even after a change of leader or a restore.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,13 +17,14 @@ use tonic::Status;
 use crate::answer::internal;
 use crate::run_objects::{PINS, lineage, of_run};
 
-/// Where a coordinator without an origin keeps what is no blob, in its data directory.
+/// The directory, inside the data directory, where a coordinator without an object store keeps
+/// named objects.
 pub(crate) const OWN_OBJECTS: &str = "objects";
 
-/// Longest name of an action, bytes.
+/// Maximum length of an action's name, in bytes.
 const ACTION_BYTES_MAX: usize = 1_000;
 
-/// The pins of all runs.
+/// The pinned actions of all runs.
 #[derive(Clone, Debug)]
 pub(crate) struct Pins {
     objects: Origin,
@@ -35,20 +38,21 @@ struct Pin {
     tree: String,
 }
 
-/// What a pin names.
+/// The GC root for the source tree that a serialized pin refers to.
 pub(crate) fn roots(pin: &[u8]) -> Vec<Root> {
     let pin = serde_json::from_slice::<Pin>(pin).ok();
     pin.and_then(|pin| pin.tree.parse().ok()).map(Root::Tree).into_iter().collect()
 }
 
-/// What the run has pinned so far, each with its commit or digest, by name.
+/// Lists the actions that the run has pinned so far, sorted by name, each with its commit or
+/// digest.
 pub(crate) async fn of(
     objects: &Origin,
     cluster: &str,
     run: RunId,
 ) -> Result<Vec<(String, String)>, OriginError> {
     let mut all = BTreeMap::new();
-    // That of the earliest cluster stands.
+    // The earliest cluster in the lineage is read last, so its pins win.
     for folder in lineage(objects, cluster).await?.iter().map(|it| of_run(it, run)) {
         for it in objects.list_objects(&[PINS, &folder]).await? {
             let pin = objects
@@ -62,11 +66,11 @@ pub(crate) async fn of(
 }
 
 impl Pins {
-    /// In the group's origin; a coordinator without one keeps them itself.
+    /// Keeps pins in the object store, or in the data directory if there is no object store.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Setting`].
+    /// The local directory cannot be opened.
     pub(crate) fn open(front: &Front, data_dir: &Path) -> Result<Self, OriginError> {
         let objects = match front.origin() {
             Some(origin) => origin.clone(),
@@ -75,12 +79,12 @@ impl Pins {
         Ok(Self { objects, lineage: Arc::default() })
     }
 
-    /// Where the group keeps what is no blob.
+    /// The store for the cluster's named objects, as opposed to blobs.
     pub(crate) fn objects(&self) -> Origin {
         self.objects.clone()
     }
 
-    /// What stands for the action; what the request found, if nothing did.
+    /// Returns the action's existing pin. If there is none, pins the commit in the request, if any.
     pub(crate) async fn pin(
         &self,
         cluster: &str,

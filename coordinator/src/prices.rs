@@ -1,4 +1,4 @@
-//! What the time of slots costs, and projects' monthly caps.
+//! Computes costs from slot time, and enforces projects' monthly spending caps.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use tonic::Status;
 
 use crate::config::Config;
 
-/// From this part of its cap on a project is warned.
+/// The fraction of its cap at which a project starts getting warnings.
 const WARNED_FROM: f64 = 0.8;
 
 const HOUR_MS: f64 = 3_600_000.0;
 
-/// What slots cost, and what projects may.
+/// The hourly slot price of each pool and the monthly cap of each project.
 #[derive(Debug)]
 pub(crate) struct Prices {
     slot_hour: BTreeMap<String, Number>,
@@ -31,12 +31,12 @@ impl Prices {
         }
     }
 
-    /// Whether the project may submit.
+    /// Checks that the project may submit a run.
     ///
     /// # Errors
     ///
-    /// OUT_OF_RANGE where its jobs have cost its cap in the month of `now`: no fault of the farm,
-    /// and of no use to ask again.
+    /// `OUT_OF_RANGE` if the project has reached its cap in the month of `now`. That code signals
+    /// that the farm is not at fault and that retrying will not help.
     pub(crate) fn check_cap(
         &self,
         state: &State,
@@ -53,7 +53,7 @@ impl Prices {
         )))
     }
 
-    /// What is said to whoever submits before the cap refuses them, or where it never would.
+    /// A warning for the submitter if the project is near its cap, or uses a pool without a price.
     pub(crate) fn warning(&self, state: &State, project: &ProjectName) -> Option<String> {
         let month = month_of(Timestamp::from_ms(now_ms()));
         let v1::Cap { spent, cap, unpriced_pools, .. } =

@@ -1,4 +1,5 @@
-//! Steps' progress of running attempts: from memory to memory, a hint.
+//! Holds the step progress that agents report for running attempts. Progress is only for display,
+//! so it stays in the leader's memory and never enters the Raft log.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +9,10 @@ use steading_model::RunId;
 use steading_model::limits::{STAGES_PER_JOB_MAX, STEPS_PER_JOB_MAX, turn_of};
 use steading_proto::v1::StepProgress;
 
-/// Steps of an attempt, and stages of their actions.
+/// Maximum number of progress entries per attempt, one for each step and action stage.
 pub(crate) const STEPS_MAX: usize = STEPS_PER_JOB_MAX + STAGES_PER_JOB_MAX;
 
-/// What agents said of their running steps. Bounded by the live leases.
+/// The step progress of all running attempts. Bounded by the number of live leases.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     inner: Mutex<Inner>,
@@ -20,7 +21,7 @@ pub(crate) struct Progress {
 #[derive(Debug, Default)]
 struct Inner {
     runs: BTreeMap<RunId, BTreeMap<Lease, Entry>>,
-    /// Counts updates.
+    /// Incremented on every update.
     sequence: u64,
 }
 
@@ -28,12 +29,12 @@ struct Inner {
 struct Entry {
     /// Sorted by their position in the job.
     steps: Vec<StepProgress>,
-    /// Of the last update.
+    /// The sequence number of this attempt's last update.
     sequence: u64,
 }
 
 impl Progress {
-    /// Merges what the agent says of its steps.
+    /// Merges an agent's progress report.
     pub(crate) fn update(&self, run: RunId, lease: Lease, steps: Vec<StepProgress>) {
         let mut inner = self.inner.lock();
         inner.sequence += 1;
@@ -52,15 +53,15 @@ impl Progress {
         }
     }
 
-    /// What is known of the attempt's steps.
+    /// The latest progress of each of the attempt's steps.
     pub(crate) fn of(&self, run: RunId, lease: Lease) -> Vec<StepProgress> {
         let inner = self.inner.lock();
         let entry = inner.runs.get(&run).and_then(|leases| leases.get(&lease));
         entry.map_or_else(Vec::new, |entry| entry.steps.clone())
     }
 
-    /// Attempts of the run of which something was said after `sequence`, and what to
-    /// ask with next.
+    /// Returns the run's leases that were updated after `sequence`, and the sequence number for the
+    /// next call.
     pub(crate) fn changed_since(&self, run: RunId, sequence: u64) -> (Vec<Lease>, u64) {
         let inner = self.inner.lock();
         let leases = inner.runs.get(&run).into_iter().flatten();
@@ -68,7 +69,7 @@ impl Progress {
         (changed.map(|(lease, _)| *lease).collect(), inner.sequence)
     }
 
-    /// The lease is no more.
+    /// Discards the progress of a lease that has ended.
     pub(crate) fn ended(&self, run: RunId, lease: Lease) {
         let mut inner = self.inner.lock();
         if let Some(leases) = inner.runs.get_mut(&run) {
@@ -79,12 +80,12 @@ impl Progress {
         }
     }
 
-    /// Forgets everything: agents tell another leader from now on.
+    /// Discards all progress when this coordinator stops leading.
     pub(crate) fn clear(&self) {
         self.inner.lock().runs.clear();
     }
 
-    /// The run has ended, and with it all its leases.
+    /// Discards the progress of all leases of a finished run.
     pub(crate) fn run_ended(&self, run: RunId) {
         self.inner.lock().runs.remove(&run);
     }

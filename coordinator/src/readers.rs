@@ -1,11 +1,11 @@
-//! Limits on readers: clients that watch a run or follow a log.
+//! Limits the number of readers: clients that watch a run or follow a log.
 //!
-//! The number of readers is bounded, and so is the data that is buffered for each. When all seats
-//! are taken, a new reader replaces the oldest reader of the caller that has the most, or is turned
-//! away. A reader that is turned away retries, and resumes where it stopped.
+//! The data buffered for each reader is bounded too. At the limit, a new reader evicts the oldest
+//! reader of the caller that has the most, or is rejected. An evicted or rejected reader retries,
+//! and resumes where it stopped.
 //!
-//! A listener without certificates cannot tell agents from clients, so they share one limit on
-//! connections. While that limit is reached, a reader that is turned away also loses its connection.
+//! A listener without certificates cannot distinguish agents from clients, so they share one
+//! connection limit. While that limit is reached, an evicted reader also loses its connection.
 //! Otherwise waiting readers would hold every connection, and no agent could report a result.
 
 use std::io;
@@ -36,33 +36,34 @@ use tonic::transport::server::Connected;
 use crate::auth::Caller;
 use crate::forward::{READING, Until};
 
-/// Most readers at once. What waits for one of them is below half a megabyte.
+/// Maximum number of concurrent readers. Less than half a megabyte is buffered for each.
 const READERS_MAX: usize = 2_048;
-/// How long each may read at least, though many of the same caller come.
+/// Minimum time before a reader can be evicted, even by other readers of the same caller.
 const TURN: Duration = Duration::from_secs(5);
 /// How often the connection of a reader that was turned away checks whether it must close. The
 /// first interval lets the status reach the client.
 const CLOSE_DELAY: Duration = Duration::from_millis(100);
-/// Most connections of clients at once.
+/// Maximum number of client connections.
 const CLIENTS_MAX: usize = 8_192;
-/// Most connections of those without a certificate, and most handshakes under way.
+/// Maximum number of connections without a certificate, and of handshakes in progress.
 const STRANGERS_MAX: usize = 256;
 
-/// Parts of the files that this process may have open. What is left is for agents, admins,
-/// other coordinators and the stores.
+/// Divisors of the open file limit for readers, clients and unauthenticated connections. The
+/// remainder is for agents, admins, other coordinators and the stores.
 const READERS_PART: usize = 4;
 const CLIENTS_PART: usize = 4;
 const STRANGERS_PART: usize = 16;
-/// Eighths of them for the connections of a listener without certificates: half as many again as may read.
+/// Eighths of the open file limit available to a listener without certificates. This is 1.5 times
+/// the limit on readers.
 const LOCAL_EIGHTHS: usize = 3;
 
-/// How many files this process may have open.
+/// The process's limit on open files.
 fn files_max() -> usize {
     let soft = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     usize::try_from(soft).unwrap_or(usize::MAX)
 }
 
-/// How many connections of whom there may be.
+/// The connection limits of a TLS listener, derived from the open file limit.
 pub(crate) fn room() -> Room {
     let files = files_max();
     let strangers = (files / STRANGERS_PART).min(STRANGERS_MAX);
@@ -70,8 +71,9 @@ pub(crate) fn room() -> Room {
     Room { handshakes: strangers, strangers, clients }
 }
 
-/// Connections that show no certificate, as of a Unix socket, as far as there is room: the others wait in the kernel. Nobody
-/// knows which of them is an agent's, so none is cut off.
+/// Limits the connections of a listener without certificates, such as a Unix socket. Excess
+/// connections wait in the kernel's backlog. None is closed to admit another, because any of them
+/// could be an agent's.
 pub(crate) fn in_turn<'a>(
     incoming: impl Stream<Item = io::Result<impl channel::Bytes + 'static>> + Send + 'a,
 ) -> BoxStream<'a, io::Result<Counted>> {
@@ -94,7 +96,8 @@ pub(crate) fn in_turn<'a>(
         .boxed()
 }
 
-/// Resolves once a connection's reader was turned away and the listener has no free place.
+/// Completes once a reader on this connection has been evicted or rejected and the listener is at
+/// its connection limit.
 async fn make_way(turned_away: CancellationToken, room: Arc<Semaphore>) {
     turned_away.cancelled().await;
     loop {
@@ -105,7 +108,7 @@ async fn make_way(turned_away: CancellationToken, room: Arc<Semaphore>) {
     }
 }
 
-/// A connection that takes room.
+/// A connection that counts towards its listener's limit.
 pub(crate) struct Counted {
     io: channel::Stream,
     connection: Connection,
@@ -117,7 +120,7 @@ pub(crate) struct Counted {
 /// A handle on a [`Counted`] connection. Each request of the connection carries it.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
-    /// Cancelled when a reader on this connection is turned away.
+    /// Cancelled when a reader on this connection is evicted or rejected.
     turned_away: CancellationToken,
 }
 
@@ -172,14 +175,14 @@ impl AsyncWrite for Counted {
     }
 }
 
-/// Those who read along at this coordinator, by who they are.
+/// Middleware that tracks and limits this coordinator's readers, grouped by caller.
 #[derive(Clone, Debug)]
 pub(crate) struct Readers(Arc<Mutex<Crowd<String, Arc<Seat>>>>);
 
-/// What one of them reads.
+/// One reader's response stream.
 #[derive(Debug)]
 struct Seat {
-    /// None once it was given up.
+    /// `None` once the reader has been evicted or has disconnected.
     body: Mutex<Option<Body>>,
     given_up: CancellationToken,
     /// None on a listener with certificates, which limits clients separately.
@@ -187,7 +190,7 @@ struct Seat {
 }
 
 impl Readers {
-    /// As many as the process' files allow.
+    /// Creates the limiter with as many readers as the open file limit allows.
     pub(crate) fn new() -> Self {
         Self::at_most((files_max() / READERS_PART).min(READERS_MAX))
     }
@@ -196,7 +199,7 @@ impl Readers {
         Self(Arc::new(Mutex::new(Crowd::new(max, TURN))))
     }
 
-    /// The same body, for as long as its reader may stay.
+    /// Registers a reader, and wraps its response so that it ends with `UNAVAILABLE` on eviction.
     fn seat(&self, caller: String, connection: Option<Connection>, body: Body) -> Body {
         let given_up = CancellationToken::new();
         let told = given_up.clone().cancelled_owned();
@@ -220,14 +223,15 @@ impl Readers {
 }
 
 impl Seat {
-    /// What waits goes at once: whoever does not read would keep it.
+    /// Ends the stream and drops its buffered data immediately, because a stalled client would
+    /// otherwise hold the memory.
     fn give_up(&self) {
         self.given_up.cancel();
         self.body.lock().take();
     }
 }
 
-/// The body of an answer whose reader may have to make room.
+/// A response body that can be evicted.
 struct Seated(Arc<Seat>);
 
 impl HttpBody for Seated {
@@ -240,7 +244,7 @@ impl HttpBody for Seated {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match &mut *self.0.body.lock() {
             Some(body) => Pin::new(body).poll_frame(context),
-            // It is about to be told.
+            // The reader was evicted, and the wrapper is about to send the error status.
             None => Poll::Pending,
         }
     }
@@ -258,7 +262,7 @@ impl Drop for Seated {
 
 impl Middleware for Readers {
     fn call(&self, request: Request<Body>, next: &mut impl Next) -> Answer {
-        // Coordinators ask for those who read at them, which are bounded there.
+        // Exempt coordinators. They read on behalf of their own clients, whom they already limit.
         let caller = request.extensions().get::<Caller>();
         let caller = caller.filter(|caller| caller.role != Role::Coordinator);
         let caller = caller.filter(|_| READING.contains(&request.uri().path()));
@@ -286,7 +290,7 @@ mod tests {
     async fn who_reads_most_makes_room_though_it_does_not_read() {
         let readers = Readers::at_most(3);
         let mut open = Vec::new();
-        // Who comes, and whose answers have ended by then.
+        // Each case is the new caller, and the indexes of the readers that have ended afterwards.
         for (caller, want) in
             [("a", ""), ("b", ""), ("a", ""), ("a", "0"), ("c", "02"), ("d", "025")]
         {
@@ -301,7 +305,7 @@ mod tests {
         let mut first = open.remove(0).1;
         let told = poll_fn(|context| Pin::new(&mut first).poll_frame(context)).await;
         assert_eq!(told.unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "14");
-        // Who is gone takes no room.
+        // Disconnected readers do not count towards the limit.
         drop(open);
         let (sender, receiver) = mpsc::channel(1);
         let _body = readers.seat("a".to_owned(), None, Body::new(Endless(receiver)));
@@ -312,7 +316,7 @@ mod tests {
     async fn what_a_coordinator_asks_for_those_who_read_there_takes_no_place() {
         let readers = Readers::at_most(1);
         let mut open = Vec::new();
-        // Who comes, and whether the first one stays.
+        // Each case is the new caller's role, and whether the first reader survives.
         for (role, stays) in
             [(Role::Client, true), (Role::Coordinator, true), (Role::Client, false)]
         {
@@ -329,7 +333,7 @@ mod tests {
         }
     }
 
-    /// Of which nothing comes.
+    /// A response body that never produces data.
     struct Endless(mpsc::Receiver<Frame<Bytes>>);
 
     impl HttpBody for Endless {

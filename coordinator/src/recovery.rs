@@ -1,5 +1,5 @@
-//! A group that is made of what is left of another one: of a backup, or of a survivor of
-//! a lost majority. Both with the coordinator stopped.
+//! Disaster recovery: creates a new single-replica cluster from a backup, or from a surviving
+//! replica of a cluster that lost its quorum. The coordinator must be stopped in both cases.
 
 use std::path::{Path, PathBuf};
 
@@ -16,40 +16,43 @@ pub use crate::replica::Founded;
 use crate::replica::{DirLock, Position, found, free_name, salvage};
 use crate::{discovery, origin, run_objects, takeover};
 
-/// Of the new group's log, bytes. The configuration decides once it is started.
+/// Segment size of the new cluster's Raft log. The configured size applies once the coordinator
+/// starts.
 const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// How a backup is restored.
+/// Options for restoring a backup.
 #[derive(Clone, Debug)]
 pub struct Restore {
     pub file: PathBuf,
-    /// Made where it is missing. Holds no coordinator yet.
+    /// The new data directory, which is created if missing. It must not contain a replica.
     pub data_dir: PathBuf,
-    /// Where the blobs are, or where a copy of them is.
+    /// The old farm's object store, or a copy of it.
     pub object_store: Option<ObjectStore>,
-    /// The key that was taken with the backup.
+    /// The file with the secret-encryption key that was saved with the backup.
     pub keys: Option<PathBuf>,
-    /// The coordinators of the old group end, if they can read the origin.
+    /// Whether to mark the old cluster as replaced. Its coordinators stop when they read the marker
+    /// in the object store.
     pub take_over: bool,
 }
 
-/// What a stopped replica could go on from.
+/// The log position and identity of a stopped replica, used to choose a survivor to recover from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standpoint {
     pub cluster_id: String,
     pub replica_id: u64,
-    /// Of the last entry of its log. The survivor with the largest term, and then the
-    /// largest index, is the one to go on from.
+    /// The term of the last log entry. Recover from the survivor with the highest term, and then
+    /// the highest index.
     pub term: u64,
     pub index: u64,
     pub open_runs: usize,
 }
 
-/// Makes a new group of one from a backup.
+/// Creates a single-replica cluster from a backup.
 ///
 /// # Errors
 ///
-/// The backup is none, the directory is somebody's, or the origin is another one.
+/// The backup is invalid, the data directory is in use, or the object store belongs to another
+/// farm.
 pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
     let origin = match restore.object_store.clone() {
         Some(setting) => Some(blocking(move || setting.open()).await??),
@@ -70,7 +73,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
     })
     .await??;
     if let Some(origin) = &origin {
-        // The old farm may have got it after the backup.
+        // The old farm may have started to use this object store after the backup was taken.
         if !manifest.shared_origin && !origin.is_adopted(&manifest.cluster_id).await? {
             bail!(
                 "this backup comes from a farm without an object store: copy that farm's `cas` \
@@ -89,7 +92,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
         if let Some(keys) = &restore.keys {
             store_key(keys, data_dir, &state)?;
         }
-        // Of a coordinator that began to join the old group here.
+        // The directory may hold credentials from an interrupted attempt to join the old cluster.
         set_identity_aside(data_dir)?;
         if let Some(cluster) = &shared {
             origin::expect(data_dir, cluster)?;
@@ -99,7 +102,8 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
     .await??;
     if let Some(origin) = &origin {
         let told = async {
-            // Not only at its first start: a later restoration takes over from this one, too.
+            // Register the new cluster now instead of at its first start, so that a later restore
+            // also takes over from it.
             run_objects::go_on_from(origin, &founded.cluster_id, &manifest.cluster_id).await?;
             origin.adopt(&founded.cluster_id).await?;
             if takes_over {
@@ -117,11 +121,12 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
     Ok((manifest, founded))
 }
 
-/// Lets a new group without an origin find what the runs of the earlier one have in its directory.
+/// Links a new cluster without an object store to its predecessor, so that it finds the
+/// predecessor's run objects in the data directory.
 ///
 /// # Errors
 ///
-/// That cannot be written.
+/// The link cannot be written.
 pub async fn go_on_alone(data_dir: &Path, cluster: &str, earlier: &str) -> anyhow::Result<()> {
     if let Some(objects) = origin::own_objects(data_dir)? {
         run_objects::go_on_from(&objects, cluster, earlier).await?;
@@ -129,11 +134,11 @@ pub async fn go_on_alone(data_dir: &Path, cluster: &str, earlier: &str) -> anyho
     Ok(())
 }
 
-/// What a stopped coordinator holds. Changes nothing. Blocks.
+/// Inspects a stopped coordinator's data directory without changing it. Blocks.
 ///
 /// # Errors
 ///
-/// The directory is in use, or nothing in it can be trusted.
+/// The directory is in use, or contains no valid state.
 pub fn standpoint(data_dir: &Path) -> anyhow::Result<Standpoint> {
     let _lock = lock_existing(data_dir)?;
     let salvaged = salvage(&data_dir.join("replica"), SEGMENT_BYTES)?;
@@ -146,12 +151,12 @@ pub fn standpoint(data_dir: &Path) -> anyhow::Result<Standpoint> {
     })
 }
 
-/// Makes a new group of one from what a stopped coordinator of a group without a majority
-/// holds. What the lost ones alone had is lost. Blocks.
+/// Creates a single-replica cluster from a stopped survivor of a cluster that lost its quorum.
+/// Entries that only the lost replicas had are discarded. Blocks.
 ///
 /// # Errors
 ///
-/// As [`standpoint`].
+/// See `inspect_survivor`.
 pub fn recover(data_dir: &Path) -> anyhow::Result<Founded> {
     let _lock = lock_existing(data_dir)?;
     let dir = data_dir.join("replica");
@@ -174,7 +179,8 @@ fn lock_existing(data_dir: &Path) -> anyhow::Result<DirLock> {
     DirLock::take(data_dir).context("cannot lock the data directory (stop the coordinator first)")
 }
 
-/// Before the new group is there: it must not come up with the old one's CA.
+/// Moves the old CA and certificate aside. Call this before creating the new cluster, which must
+/// never start with the old CA.
 fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
     for name in [CA_DIR, IDENTITY_DIR] {
         let of_old = data_dir.join(name);
@@ -186,7 +192,7 @@ fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes what is in the file `keys` the directory's key for secrets.
+/// Installs the file `keys` as the data directory's secret-encryption key.
 fn store_key(keys: &Path, data_dir: &Path, state: &State) -> anyhow::Result<()> {
     let key = std::fs::read(keys).with_context(|| format!("cannot read `{}`", keys.display()))?;
     if let Ok(key) = key[..].try_into()
@@ -208,7 +214,8 @@ fn store_key(keys: &Path, data_dir: &Path, state: &State) -> anyhow::Result<()> 
     }
 }
 
-/// True where there is nothing to try it on. Some may be of a key that was lost before.
+/// Whether the key decrypts at least one secret in the state, or the state has no secrets. One is
+/// enough, because some secrets may have been encrypted with a key that was lost earlier.
 fn opens_any(sealer: &Sealer, state: &State) -> bool {
     let secrets = state.projects().flat_map(|project| {
         let all = state.all_values(project.id, ValueKind::Secret);

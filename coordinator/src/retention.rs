@@ -1,4 +1,5 @@
-//! Forgets ended runs beyond what is kept, in number and in room, and removes their logs.
+//! Run retention. Deletes finished runs that exceed the limits on their number or on the state's
+//! size, along with their logs and objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,26 +16,27 @@ use crate::logs::Logs;
 use crate::replica::{ProposeError, Replica, Standing};
 use crate::run_objects;
 
-/// Retired runs whose objects are removed at once: one at a time is slower than runs may come.
+/// Maximum number of retired runs whose objects are removed concurrently. Sequential removal could
+/// fall behind the rate of new runs.
 const REMOVALS_AT_ONCE: usize = 32;
 
-/// How often a leader looks whether more is left of retired runs.
+/// How often the leader checks for leftover objects of retired runs.
 const LEFT_PERIOD: Duration = Duration::from_secs(3_600);
 
 /// How often an idle leader checks whether a run's grace period has ended.
 const GRACE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
-/// Which finished runs are retained while the state has room for them.
+/// The retention policy for finished runs. It applies only while the state is below its size limit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keep {
-    /// The number of runs.
+    /// The number of finished runs to retain.
     pub(crate) runs: usize,
     /// How long a finished run is exempt from limits on the number of runs, in milliseconds.
     pub(crate) grace_ms: u64,
 }
 
 impl Keep {
-    /// Up to `max` runs that are due to be retired.
+    /// Returns up to `max` runs that are due to be retired.
     fn due(self, replica: &Replica, max: usize) -> Vec<RunId> {
         let state = replica.view();
         // The state's clock advances only with proposals.
@@ -71,7 +73,7 @@ pub(crate) async fn run(
                 }
                 continue;
             }
-            // Runs that begin may need the room of ended ones, long before another one ends.
+            // New runs can push the state over its size limit long before another run finishes.
             changed = changes.changed() => {
                 if changed.is_err() {
                     return std::future::pending().await;
@@ -81,7 +83,8 @@ pub(crate) async fn run(
                 }
             }
         }
-        // Logs of runs that were retired while the process was killed, or another one led.
+        // Once per term, remove the logs of runs that were retired while this process was down or
+        // another replica was the leader.
         let Standing { term, leads, .. } = *standing.borrow();
         if leads && swept.replace(term) != Some(term) {
             remove_logs(&replica, &logs, None).await;
@@ -99,12 +102,12 @@ async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: Kee
         match replica.propose(Proposal::RetireRuns { runs: runs.clone() }).await {
             Ok(_) => {
                 remove_logs(replica, logs, Some(runs.clone())).await;
-                // Those with much behind them go in parts.
+                // A large run is retired over several proposals, so it may still be in the state.
                 let state = replica.view();
                 let gone = runs.into_iter().filter(|run| state.run(*run).is_none()).collect();
                 remove_objects(replica, objects, gone).await;
             }
-            // The next run that ends tries again.
+            // Retention is retried when the next run finishes.
             Err(ProposeError::NotLeader | ProposeError::Stopped | ProposeError::Busy) => return,
             Err(error) => {
                 tracing::warn!(%error, "retention cannot delete old runs");
@@ -114,7 +117,7 @@ async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: Kee
     }
 }
 
-/// Removes what retired runs have in the origin.
+/// Removes the objects of retired runs from the object store.
 async fn remove_objects(replica: &Replica, objects: &Origin, runs: Vec<RunId>) {
     let remove = |run| async move {
         if let Err(error) = run_objects::remove(objects, replica.cluster_id(), run).await {
@@ -125,7 +128,7 @@ async fn remove_objects(replica: &Replica, objects: &Origin, runs: Vec<RunId>) {
     stream::iter(runs).for_each_concurrent(REMOVALS_AT_ONCE, remove).await;
 }
 
-/// The same for those of which it stayed: the origin was away, or the leader.
+/// Removes the objects of retired runs that an object store outage or a leader change left behind.
 async fn remove_left_objects(replica: &Replica, objects: &Origin) {
     let runs = match run_objects::runs(objects, replica.cluster_id()).await {
         Ok(runs) => runs,
@@ -134,7 +137,8 @@ async fn remove_left_objects(replica: &Replica, objects: &Origin) {
             return;
         }
     };
-    // Runs may have begun elsewhere that this one has not heard of.
+    // Catch up first, so that a new run that this replica has not applied is not mistaken for a
+    // retired run.
     if replica.read_barrier().await.is_ok() {
         let state = replica.view();
         let gone = runs.into_iter().filter(|run| state.run(*run).is_none()).collect();
@@ -142,7 +146,8 @@ async fn remove_left_objects(replica: &Replica, objects: &Origin) {
     }
 }
 
-/// Removes the logs of those runs (of all: none said) that the state does not know.
+/// Removes the local logs of those `runs` that are no longer in the state. With `None`, checks
+/// every run that has local logs.
 async fn remove_logs(replica: &Replica, logs: &Arc<Logs>, runs: Option<Vec<RunId>>) {
     let (state, logs) = (replica.view(), Arc::clone(logs));
     let removed = blocking(move || {

@@ -1,4 +1,4 @@
-//! What of an ended run is planned again when it is retried.
+//! Determines which jobs of a finished run are planned again when the run is retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +7,10 @@ use steading_model::Conclusion;
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_pipeline::{Queued, Replaced};
 
-/// Which keys a retry of the run plans again: those that depend, directly or not, on one
-/// that is tried again, and what was skipped because the run was cancelled. `pipeline`: every
-/// key of it, with those that it needs.
+/// Returns the job keys that a retry plans again: all direct and indirect dependents of failed or
+/// cancelled jobs, and jobs that were skipped because the run was cancelled.
+///
+/// `pipeline` lists every job key of the workflow with the keys that it needs.
 pub fn keys_to_plan_again<'a>(
     pipeline: &[(&'a str, Vec<&'a str>)],
     state: &'a State,
@@ -22,8 +23,9 @@ pub fn keys_to_plan_again<'a>(
             Some(Conclusion::Failure | Conclusion::Cancelled) => {
                 tried_again.insert(key);
             }
-            // What was skipped before was not for this cancel: what came behind it may have deployed. That of an earlier
-            // attempt also tells a call which matrix it has.
+            // Include only jobs skipped by this cancellation. Dependents of a job that was skipped
+            // earlier may already have deployed. A skipped job from an earlier attempt also records
+            // which matrix its call has.
             Some(Conclusion::Skipped)
                 if run.cancel.as_ref().is_some_and(|it| job.queued >= it.at)
                     && is_of_last_attempt(job, run) =>
@@ -34,7 +36,8 @@ pub fn keys_to_plan_again<'a>(
             Some(Conclusion::Success | Conclusion::Skipped) | None => {}
         }
     }
-    // A key that was too long does not tell what its job needs, but for its outermost caller.
+    // A truncated key does not identify the job's dependencies, so match it by its outermost
+    // caller.
     let callers = BTreeSet::from_iter(tried_again.iter().map(|key| key.split('/').next()));
     again.extend(long.into_iter().filter(|key| callers.contains(&key.split('/').next())));
     again.append(&mut behind(pipeline, tried_again.union(&again).copied().collect()));
@@ -42,7 +45,7 @@ pub fn keys_to_plan_again<'a>(
     again.into_iter().map(str::to_owned).collect()
 }
 
-/// The keys that need one of these, directly or not.
+/// The keys that directly or indirectly depend on any key in `open`.
 fn behind<'a>(pipeline: &[(&'a str, Vec<&'a str>)], mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
     let mut needed_by: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, needs) in pipeline {
@@ -56,7 +59,8 @@ fn behind<'a>(pipeline: &[(&'a str, Vec<&'a str>)], mut open: Vec<&'a str>) -> B
     found
 }
 
-/// The jobs that have run and succeeded, and that are forgotten with these keys, which are in order. Those that deployed come first.
+/// The successful jobs that would run a second time if the keys in `again` were planned again.
+/// `again` must be sorted. Deployment jobs come first.
 pub(crate) fn repeated<'a>(state: &'a State, run: &Run, again: &[String]) -> Vec<&'a Job> {
     let has_run = |job: &&Job| {
         job.outcome().is_some_and(|it| it.conclusion == Conclusion::Success)
@@ -68,7 +72,8 @@ pub(crate) fn repeated<'a>(state: &'a State, run: &Run, again: &[String]) -> Vec
     jobs
 }
 
-/// Of those, one with an environment that nobody expects to run again: it needs nothing of what made the run fail. With that environment.
+/// Finds a deployment job in `repeated` that does not depend on any failed job, so that a user
+/// would not expect it to run again. Returns the job and its environment.
 pub(crate) fn unexpected_deploy<'a>(
     pipeline: &[(&'a str, Vec<&'a str>)],
     state: &'a State,
@@ -85,7 +90,8 @@ pub(crate) fn unexpected_deploy<'a>(
     others.find_map(|job| Some((*job, &*state.deploy(job.id)?.definition.environment)))
 }
 
-/// Those that can be planned anew without any job running a second time that has succeeded.
+/// The keys whose jobs all failed or were cancelled. They can be planned again without repeating a
+/// successful job.
 pub(crate) fn keys_that_failed<'a>(state: &'a State, run: &Run) -> impl Iterator<Item = &'a str> {
     let mut keys = BTreeMap::new();
     for job in state.jobs_of(run.id) {
@@ -94,11 +100,13 @@ pub(crate) fn keys_that_failed<'a>(state: &'a State, run: &Run) -> impl Iterator
     keys.into_iter().filter_map(|(key, failed)| failed.then_some(key))
 }
 
-/// What the planner has to know of the attempts of a run.
+/// For each job key of a retried run: the run attempt in which it was queued, and whether it has a
+/// job that runs. Empty before the first retry.
 pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<Queued<'a>> {
     let mut keys = BTreeMap::new();
     for job in state.jobs_of(run.id).take_while(|_| run.retries > 0) {
-        // Where it was not noted, that is right up to the second attempt: see [`of_unknown_attempt`].
+        // Infer the attempt if it was not recorded. This is correct up to the second attempt; see
+        // [`of_unknown_attempt`].
         let attempt = job.run_attempt.unwrap_or(if is_of_last_attempt(job, run) {
             run.retries + 1
         } else {
@@ -126,7 +134,8 @@ pub(crate) fn replaced<'a>(state: &'a State, run: &Run) -> Vec<Replaced<'a>> {
     jobs.collect()
 }
 
-/// The keys of jobs that may stay, and of which the next plan could not tell their calls in which attempt they were made.
+/// The keys of jobs that a retry may keep, but whose run attempt is unknown. The next plan could
+/// not evaluate `run_attempt` for their calls.
 pub(crate) fn of_unknown_attempt<'a>(
     state: &'a State,
     run: &'a Run,
@@ -145,7 +154,9 @@ fn is_of_last_attempt(job: &Job, run: &Run) -> bool {
     run.retried.is_none_or(|retried| job.queued >= retried)
 }
 
-/// Locks are taken anew, and what failed behind one is planned after that, with all of its legs. None where nothing is to be retried.
+/// The keys of concurrency locks, which a retry must acquire again, and of the failed jobs under
+/// those locks, which are then planned again with their whole matrix. Empty if nothing needs a
+/// retry.
 fn keys_of_locks<'a>(state: &'a State, run: &Run) -> Vec<&'a str> {
     let failed =
         Vec::from_iter(state.jobs_of(run.id).filter(has_failed).map(|it| &*it.definition.key));

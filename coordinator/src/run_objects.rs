@@ -1,25 +1,27 @@
-//! What runs have in the origin beside blobs. Each run has a folder of its own in [`LOGS`] and
-//! in [`PINS`], which goes with the run; what could not be removed then goes later.
+//! Names and deletes the objects, other than blobs, that runs have in the object store.
+//!
+//! Each run has its own directory under [`LOGS`] and [`PINS`], which is deleted with the run. A
+//! failed deletion is retried later.
 
 use steading_cas::{Origin, OriginError};
 use steading_model::RunId;
 
-/// Of lost attempts, see [`crate::kept_logs`].
+/// Prefix for the indexes of archived logs.
 pub(crate) const LOGS: &str = "logs";
-/// Of actions, see [`crate::pins`].
+/// Prefix for pinned action commits.
 pub(crate) const PINS: &str = "pins";
 
-/// Names the cluster that one goes on from.
+/// Name of the object that holds the ID of the cluster from which a cluster was restored.
 const EARLIER: &str = "earlier";
 
-/// Clusters that went on from one another, and are followed.
+/// Maximum number of clusters followed in a chain of restores.
 const LINEAGE_MAX: usize = 16;
 
-/// Notes, in the origin that both have, that this cluster goes on from an earlier one.
+/// Records in their shared object store that `cluster` was restored from `earlier`.
 ///
 /// # Errors
 ///
-/// [`OriginError`].
+/// The object store cannot be written.
 pub(crate) async fn go_on_from(
     objects: &Origin,
     cluster: &str,
@@ -28,11 +30,12 @@ pub(crate) async fn go_on_from(
     objects.put_object(&[LOGS, cluster, EARLIER], earlier.to_owned().into()).await
 }
 
-/// The cluster, and then those that it goes on from: its runs may have folders under any of them.
+/// Returns `cluster` followed by the clusters that it was restored from, newest first. A run may
+/// have objects under any of them.
 ///
 /// # Errors
 ///
-/// [`OriginError`].
+/// The object store cannot be read.
 pub(crate) async fn lineage(objects: &Origin, cluster: &str) -> Result<Vec<String>, OriginError> {
     let mut all = vec![cluster.to_owned()];
     while let Some(last) = all.last().filter(|_| all.len() < LINEAGE_MAX)
@@ -43,16 +46,16 @@ pub(crate) async fn lineage(objects: &Origin, cluster: &str) -> Result<Vec<Strin
     Ok(all)
 }
 
-/// The name of the run's folders.
+/// The name of the run's directory under each prefix.
 pub(crate) fn of_run(cluster: &str, run: RunId) -> String {
     format!("{cluster}.{}", run.counter())
 }
 
-/// Removes those of a run that was retired.
+/// Deletes all objects of a run that has been deleted.
 ///
 /// # Errors
 ///
-/// [`OriginError`].
+/// The object store cannot be written.
 pub(crate) async fn remove(objects: &Origin, cluster: &str, run: RunId) -> Result<(), OriginError> {
     for folder in [LOGS, PINS] {
         objects.remove_objects([folder, &of_run(cluster, run)]).await?;
@@ -60,11 +63,11 @@ pub(crate) async fn remove(objects: &Origin, cluster: &str, run: RunId) -> Resul
     Ok(())
 }
 
-/// The cluster's runs that have something there.
+/// Lists the cluster's runs that have objects.
 ///
 /// # Errors
 ///
-/// [`OriginError`].
+/// The object store cannot be read.
 pub(crate) async fn runs(objects: &Origin, cluster: &str) -> Result<Vec<RunId>, OriginError> {
     let mut runs = Vec::new();
     for folder in [LOGS, PINS] {

@@ -1,4 +1,4 @@
-//! Wakes those who watch a run.
+//! Notifies the tasks that watch a run when its state or progress changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,26 +11,27 @@ use tokio::sync::watch;
 use crate::leadership::Leadership;
 use crate::replica::Replica;
 
-/// Least time between two looks at what a replica that does not lead was told.
+/// Minimum interval between notifications on a follower.
 const COALESCE: Duration = Duration::from_millis(30);
 
-/// One channel per run that somebody watches.
+/// One notification channel for each run that is being watched.
 #[derive(Debug, Default)]
 pub(crate) struct RunWatch {
     runs: Mutex<BTreeMap<RunId, watch::Sender<u64>>>,
 }
 
 impl RunWatch {
-    /// Changes whenever something of the run may have changed: rows or progress.
-    /// Read the state after this call, and again after each change.
+    /// Returns a receiver that changes whenever the run's rows or progress may have changed. Read
+    /// the state after this call, and again after each change.
     pub(crate) fn subscribe(&self, run: RunId) -> watch::Receiver<u64> {
         let mut runs = self.runs.lock();
-        // Of runs that ended, or never were, nobody hears again.
+        // Drop unused channels here, because finished and nonexistent runs never get another
+        // notification.
         runs.retain(|_, sender| sender.receiver_count() > 0);
         runs.entry(run).or_insert_with(|| watch::Sender::new(0)).subscribe()
     }
 
-    /// Something of the run changed.
+    /// Notifies the run's watchers.
     pub(crate) fn changed(&self, run: RunId) {
         let mut runs = self.runs.lock();
         let Some(sender) = runs.get(&run) else {
@@ -43,7 +44,7 @@ impl RunWatch {
         }
     }
 
-    /// Changes were missed: everything may have changed.
+    /// Notifies all watchers, for use when it is unknown which runs changed.
     pub(crate) fn all_changed(&self) {
         let mut runs = self.runs.lock();
         runs.retain(|_, sender| sender.receiver_count() > 0);
@@ -53,8 +54,8 @@ impl RunWatch {
     }
 }
 
-/// Wakes everybody who watches here while this replica follows another one: which runs
-/// changed is told to the leader alone.
+/// While this coordinator is a follower, notifies all watchers on every state change. Only the
+/// leader receives the effects that identify which runs changed.
 pub(crate) async fn follow(
     replica: Replica,
     leadership: Leadership,

@@ -1,4 +1,7 @@
-//! Where the parts meet.
+//! Starts and stops a coordinator: opens its data directory, runs its background tasks and serves
+//! its listeners.
+//!
+//! If any background task exits, the whole coordinator stops.
 
 mod door;
 mod failure;
@@ -50,54 +53,54 @@ use crate::{
 use failure::Failure;
 use parts::{Opened, Parts};
 
-/// How long connections may take to end once their listener has stopped.
+/// How long open connections get to finish after their listener stops.
 const DRAIN: Duration = Duration::from_secs(2);
-/// How long a start waits for the replay of the log. Without a quorum it would wait in
-/// vain, and serving what is known is better than nothing.
+/// How long startup waits for the Raft log to be replayed. Without a quorum the wait would never
+/// end, and serving stale state is better than serving nothing.
 const CURRENT_MAX: Duration = Duration::from_secs(2);
-/// How long the replica may take to end: a snapshot may be under way.
+/// Timeout for stopping the Raft replica, which may be writing a snapshot.
 const STOP_REPLICA: Duration = Duration::from_secs(30);
-/// How long tasks may take to end: they wait for one proposal at most.
+/// Timeout for stopping tasks, each of which waits for at most one proposal.
 const STOP: Duration = Duration::from_secs(10);
 
-/// One coordinator: its replica, its store, its tasks.
+/// A running coordinator, with its Raft replica, blob store and background tasks.
 #[derive(Debug)]
 pub struct Coordinator {
     parts: Parts,
     thread: Option<ReplicaThread>,
     /// Background tasks, which run as long as the coordinator does.
     tasks: TaskTracker,
-    /// Ends the background tasks.
+    /// Stops the background tasks.
     stop: CancellationToken,
-    /// Tasks behind streams; they end with their listener.
+    /// The tasks that serve streaming calls. They end with their listener.
     streams: TaskTracker,
-    /// Ends all listeners and their streams.
+    /// Stops all listeners and their streams.
     stop_serving: CancellationToken,
     failure: Arc<Failure>,
     config: Config,
-    /// Held while the identity is opened.
+    /// Held while the coordinator's identity is loaded, so that it is loaded only once.
     securing: tokio::sync::Mutex<()>,
-    /// One coordinator a directory.
+    /// Prevents a second coordinator from using the data directory.
     _lock: DirLock,
 }
 
 impl Coordinator {
-    /// Opens the data directory and starts the replica and the tasks.
+    /// Opens the data directory, and starts the Raft replica and the background tasks.
     ///
     /// # Errors
     ///
-    /// The configuration is wrong, the directory is another coordinator's, or what is
-    /// in it cannot be trusted.
+    /// The configuration is invalid, another coordinator is using the directory, or its contents
+    /// fail validation.
     pub async fn start(config: Config) -> anyhow::Result<Self> {
         Self::start_sharing(config, oneshot::channel().0).await
     }
 
-    /// The same for an agent in this process, which gets the store before the state is read, and
-    /// can make itself ready meanwhile.
+    /// Like [`Coordinator::start`], but sends the blob store to an agent in this process before
+    /// loading the state, so that both can start in parallel.
     ///
     /// # Errors
     ///
-    /// As [`Coordinator::start`].
+    /// The same as for [`Coordinator::start`].
     pub async fn start_sharing(
         config: Config,
         agent: oneshot::Sender<Store>,
@@ -131,25 +134,27 @@ impl Coordinator {
         coordinator.start_tasks(notices, outbound);
         coordinator.keep_pools();
         coordinator.start_upkeep();
-        // What the log holds is applied before the first question is answered: an agent
-        // that comes back must not hear that its lease is not known. One of several must
-        // be heard for that, so it serves at once, and says that it does not lead.
+        // A single coordinator applies its log before serving, so that a reconnecting agent never
+        // finds its lease unknown. A member of a larger cluster must serve first, because it needs
+        // its peers to catch up. Until then it reports that it is not the leader.
         let replica = &coordinator.parts.replica;
         let (id, mut members) = (replica.id(), replica.membership_changes());
         let mut standing = replica.standing();
         let known = async {
             tokio::select! {
-                // A replica that stops closes its channels before that is known as a failure.
+                // A failing replica closes its channels before its failure is reported, so wait for
+                // the failure itself.
                 () = coordinator.failed() => (),
                 Ok(_) = standing.wait_for(|standing| standing.leads) => (),
-                // That there are others may stand in the log that is being applied.
+                // The log that is being applied may reveal that there are other members.
                 Ok(_) = members.wait_for(|members| !members.is_single(id)) => (),
             }
         };
         if tokio::time::timeout(CURRENT_MAX, known).await.is_err() {
             tracing::warn!("serving requests although the Raft log may not be fully applied yet");
         }
-        // As with the state of a later version. Else its one client would take it for away, and wait.
+        // Report a startup failure now, such as state written by a newer version. Otherwise
+        // `stead run` would treat the coordinator as unreachable and keep waiting.
         if config.alone.is_some() && coordinator.failure.happened.is_cancelled() {
             return coordinator
                 .stop()
@@ -160,21 +165,21 @@ impl Coordinator {
         Ok(coordinator)
     }
 
-    /// The store, for an agent in the same process.
+    /// The blob store, for an agent in the same process.
     pub fn store(&self) -> Store {
         self.parts.documents.front().store().clone()
     }
 
-    /// The runs that go on, as far as this replica knows.
+    /// The unfinished runs in this coordinator's view of the state.
     pub fn open_runs(&self) -> Vec<RunId> {
         self.parts.replica.view().open_runs().map(|run| run.id).collect()
     }
 
-    /// Ends every lease now, for whoever knows that all agents are dead.
+    /// Expires every lease immediately. Call this only if all agents are known to be dead.
     ///
     /// # Errors
     ///
-    /// The log takes no proposal.
+    /// A proposal fails.
     pub async fn expire_leases(&self) -> anyhow::Result<()> {
         let replica = &self.parts.replica;
         let all = Vec::from_iter(replica.view().leased().filter_map(|job| job.lease()));
@@ -189,17 +194,17 @@ impl Coordinator {
         self.parts.actions.clone()
     }
 
-    /// Its replica, for a test that proposes what no client can.
+    /// The Raft replica, for tests that make proposals that no client could.
     #[cfg(feature = "testkit")]
     pub fn replica(&self) -> crate::replica::Replica {
         self.parts.replica.clone()
     }
 
-    /// The coordinator's certificate, and its CA; made on the first start.
+    /// Loads the coordinator's certificate and CA, creating them on the first start.
     ///
     /// # Errors
     ///
-    /// What is in the data directory cannot be used, or nothing can be written.
+    /// The files in the data directory are invalid or cannot be written.
     pub async fn secure(&self) -> anyhow::Result<Arc<tls::Identity>> {
         let securing = self.securing.lock().await;
         if let Some(credentials) = self.parts.secured.get() {
@@ -216,11 +221,11 @@ impl Coordinator {
         Ok(Arc::clone(&credentials.identity))
     }
 
-    /// Like [`Coordinator::serve`], over mTLS: who calls is known by the certificate.
+    /// Like [`Coordinator::serve`], but over mTLS, with callers identified by their certificates.
     ///
     /// # Errors
     ///
-    /// As there, and as [`Coordinator::secure`].
+    /// The same as for [`Coordinator::serve`] and [`Coordinator::secure`].
     pub async fn serve_tls(
         &self,
         listener: TcpListener,
@@ -236,14 +241,15 @@ impl Coordinator {
         self.serve_as(Trust::Certificates, incoming.boxed(), Box::pin(shutdown)).await
     }
 
-    /// Serves everything on these connections until `shutdown` resolves or the
-    /// coordinator stops. May be called several times, one listener each. Who connects
-    /// is believed to be an admin: for Unix sockets, memory, and loopback addresses that
-    /// were allowed on purpose.
+    /// Serves all gRPC services on these connections until `shutdown` completes or the coordinator
+    /// stops. Call it once per listener.
+    ///
+    /// Every caller is treated as an admin. Use it only for Unix sockets, in-memory streams and
+    /// explicitly allowed loopback addresses.
     ///
     /// # Errors
     ///
-    /// The listener failed, or a part of the coordinator did.
+    /// The listener or a component of the coordinator fails.
     pub fn serve<'a>(
         &'a self,
         incoming: impl Stream<Item = io::Result<impl Bytes + 'static>> + Send + 'a,
@@ -252,14 +258,16 @@ impl Coordinator {
         Box::pin(self.serve_as(Trust::Local, readers::in_turn(incoming), Box::pin(shutdown)))
     }
 
-    /// For each type of its arguments a whole server is compiled: there are two, with TLS and without.
+    /// Serves one listener. The arguments are boxed so that the server is compiled only twice, with
+    /// and without TLS.
     async fn serve_as<'a>(
         &self,
         trust: Trust,
         incoming: BoxStream<'a, io::Result<impl Bytes + Connected + 'static>>,
         shutdown: BoxFuture<'a, ()>,
     ) -> anyhow::Result<()> {
-        // A connection ends when its streams do, so that they hear of the end first.
+        // Streams must be cancelled at shutdown, because a connection closes only after its streams
+        // end.
         let stop = self.stop_serving.child_token();
         let router = self.router(trust, &stop)?;
         let hand_over = async {
@@ -269,7 +277,7 @@ impl Coordinator {
         };
         let signal = async {
             tokio::select! {
-                // While its peers can still answer.
+                // Transfer leadership while this listener can still receive the peers' responses.
                 () = shutdown => hand_over.await,
                 () = stop.cancelled() => (),
                 () = self.failure.happened.cancelled() => (),
@@ -284,7 +292,7 @@ impl Coordinator {
             served = router.serve_with_incoming_shutdown(incoming, signal) => {
                 served.context("cannot serve connections")?;
             }
-            // A client that never closes must not keep the process.
+            // A client that never closes its connection must not block shutdown.
             () = overdue => (),
         }
         match self.failure.happened.is_cancelled() {
@@ -293,18 +301,19 @@ impl Coordinator {
         }
     }
 
-    /// Resolves when a part of the coordinator has failed, after which it serves no more.
+    /// Completes when a component has failed. The coordinator serves no requests after that.
     pub async fn failed(&self) {
         self.failure.happened.cancelled().await;
     }
 
-    /// Stops: listeners, sessions, dispatcher, replica, stores, in this order.
+    /// Stops the listeners, streams, background tasks and Raft replica, in that order.
     ///
     /// # Errors
     ///
-    /// Something had failed before, or did not stop in time.
+    /// A component had already failed, or did not stop in time.
     pub async fn stop(mut self) -> anyhow::Result<()> {
-        // Where the disk hangs, what waits for the replica never ends; its process can.
+        // If the disk hangs, tasks that wait for the replica never finish. Skip the waits so that
+        // the process can exit.
         let hangs = self.failure.hangs.load(Ordering::Relaxed);
         let bound = |patience| if hangs { Duration::ZERO } else { patience };
         let _nobody_begins = self.parts.replica.until_not_needed().await;
@@ -405,7 +414,7 @@ impl Coordinator {
         self.task_cut_off("pools", pools.run());
     }
 
-    /// What looks after a farm over days and months.
+    /// Starts the long-term maintenance tasks, such as backups, upgrades and garbage collection.
     fn start_upkeep(&self) {
         let (parts, stop) = (&self.parts, || self.stop.clone());
         let replica = || parts.replica.clone();
@@ -446,7 +455,8 @@ impl Coordinator {
         self.boxed_task(name, Box::pin(run));
     }
 
-    /// Compiled once, with all that a task is made of.
+    /// Spawns a background task, and stops the coordinator if the task exits early. Not generic, so
+    /// that it is compiled only once.
     fn boxed_task(&self, name: &'static str, run: BoxFuture<'static, anyhow::Result<()>>) {
         let (stop, failure) = (self.stop.clone(), Arc::clone(&self.failure));
         self.tasks.spawn(async move {
@@ -464,8 +474,8 @@ impl Coordinator {
         });
     }
 
-    /// A task that may be ended anywhere, and is dropped at the stop: a bucket that does not answer,
-    /// say, would be waited for longer than [`STOP`].
+    /// Spawns a task that is safe to cancel at any point and is dropped at shutdown. Otherwise an
+    /// unresponsive object store could delay it beyond [`TASK_STOP_TIMEOUT`].
     fn task_cut_off(
         &self,
         name: &'static str,
@@ -477,7 +487,7 @@ impl Coordinator {
 }
 
 impl Drop for Coordinator {
-    /// Its replica has a thread of its own, which would go on for nobody.
+    /// Stops the replica, whose thread would otherwise keep running.
     fn drop(&mut self) {
         self.parts.replica.stop();
     }

@@ -22,35 +22,37 @@ use tokio_util::sync::CancellationToken;
 use crate::losses::Losses;
 use crate::short_jobs::ShortJobs;
 
-/// Most notices that wait for one session. An agent that takes none of so many is
-/// cut off: at its next connection it is told everything at once.
+/// Maximum number of notices queued for one session. An agent that falls further behind is
+/// disconnected, and receives its complete state when it reconnects.
 const OUTBOX_MAX: usize = 4_096;
-/// How long an agent that declined an offer gets none: what it lacked (a slot, disk)
-/// must have time to come back, and the dispatcher must not spin. Twice as long each time
-/// that it declines again before it accepted one, and each try costs a log entry or two.
+/// Initial backoff after an agent declines an offer. It gives the agent time to free a slot or disk
+/// space, and keeps the dispatcher from spinning.
+///
+/// It doubles with each further decline until the agent accepts an offer, because each try costs
+/// one or two Raft log entries.
 const REST: Duration = Duration::from_secs(1);
-/// The longest such rest.
+/// Maximum backoff after a declined offer.
 const REST_MAX: Duration = Duration::from_secs(64);
-/// Longest reason that is kept, bytes.
+/// Maximum stored length of an agent's reason for declining, in bytes.
 const REASON_BYTES_MAX: usize = 200;
 
-/// What a session is to tell its agent.
+/// A notification for a session to forward to its agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
     Offer(Lease),
     Revoke(Lease),
     Cancel(Lease),
-    /// Whether the agent is to be empty changed.
+    /// The agent's drain request has changed.
     Empty,
 }
 
-/// The connected agents. One session an agent: the newest.
+/// The sessions of all connected agents. Each agent has only one, its newest.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     inner: Mutex<Inner>,
-    /// The set of agents that take work changed, or should be looked at again.
+    /// Notified when the set of agents that accept work may have changed.
     changed: Notify,
-    /// These outlast a session.
+    /// Loss history, which outlives individual sessions.
     pub(crate) losses: Losses,
     pub(crate) short_jobs: ShortJobs,
 }
@@ -59,7 +61,7 @@ pub(crate) struct Sessions {
 struct Inner {
     sessions: BTreeMap<AgentId, Entry>,
     last: u64,
-    /// Of `sessions`, those that take work; made anew when one changes.
+    /// Cached set of the agents that accept work. Cleared whenever a session changes.
     takes_work: Option<Arc<BTreeSet<(AgentId, Incarnation)>>>,
 }
 
@@ -71,21 +73,22 @@ struct Entry {
     close: CancellationToken,
     draining: bool,
     rests_until: Option<Instant>,
-    /// Offers declined since the last one that was accepted, and why the last was.
+    /// Number of declines since the agent last accepted an offer. `reason` is the latest reason.
     declined: u32,
     reason: String,
-    /// It says that it would decline one, for that reason.
+    /// Whether the agent has reported that it is unhealthy and would decline an offer.
     is_unfit: bool,
 }
 
-/// One open session. Dropping it takes the agent off the list.
+/// An open session. Dropping it marks the agent as disconnected.
 #[derive(Debug)]
 pub(crate) struct Session {
     sessions: Arc<Sessions>,
     agent: AgentId,
     number: u64,
     pub(crate) outbox: mpsc::Receiver<Notice>,
-    /// The session is to end: the agent opened another, registered again, or takes nothing.
+    /// Cancelled when the session must end, because the agent opened another session, registered
+    /// again or stopped responding.
     pub(crate) close: CancellationToken,
 }
 
@@ -94,7 +97,7 @@ impl Sessions {
         Self { short_jobs: ShortJobs::new(slots_for_short_jobs), ..Self::default() }
     }
 
-    /// Registers a session; an earlier one of the agent is closed.
+    /// Registers a new session and closes the agent's previous session.
     pub(crate) fn open(self: &Arc<Self>, agent: AgentId, incarnation: Incarnation) -> Session {
         let (sender, outbox) = mpsc::channel(OUTBOX_MAX);
         let close = CancellationToken::new();
@@ -121,8 +124,8 @@ impl Sessions {
         Session { sessions: Arc::clone(self), agent, number, outbox, close }
     }
 
-    /// Tells the agent, if this incarnation of it is connected. What is not told now
-    /// is told at its next connection.
+    /// Queues a notice if this incarnation of the agent is connected. Otherwise the agent receives
+    /// the information when it next connects.
     pub(crate) fn tell(&self, agent: AgentId, incarnation: Incarnation, notice: Notice) {
         let inner = self.inner.lock();
         let Some(entry) = inner.sessions.get(&agent) else {
@@ -133,7 +136,7 @@ impl Sessions {
         }
     }
 
-    /// The agent registered anew: sessions of its earlier incarnations end.
+    /// Closes the agent's session if it belongs to an incarnation before `incarnation`.
     pub(crate) fn registered(&self, agent: AgentId, incarnation: Incarnation) {
         let inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)
@@ -143,7 +146,8 @@ impl Sessions {
         }
     }
 
-    /// The agent could not begin a job, or not be offered it. That uses up no attempt, so that only this bounds how often it is tried.
+    /// Pauses offers to an agent briefly, after a job could not be started or offered. Such
+    /// failures use up no attempt, so only this backoff limits the retry rate.
     pub(crate) fn rest(&self, agent: AgentId) {
         let mut inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get_mut(&agent) {
@@ -154,13 +158,13 @@ impl Sessions {
         self.changed.notify_one();
     }
 
-    /// The number of the latest session.
+    /// The sequence number of the most recently opened session.
     pub(crate) fn latest(&self) -> u64 {
         self.inner.lock().last
     }
 
-    /// The agent fell silent when `latest` was the latest session: it gets no work before it
-    /// connects again, which it may have done meanwhile.
+    /// Disconnects an unresponsive agent, so that it gets no work until it reconnects. A session
+    /// opened after session number `latest` is left alone.
     pub(crate) fn cut_off(&self, agent: AgentId, latest: u64) {
         let mut inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)
@@ -172,7 +176,7 @@ impl Sessions {
         }
     }
 
-    /// Agents that have a session.
+    /// The agents that have a session.
     pub(crate) fn connected(&self) -> BTreeSet<(AgentId, Incarnation)> {
         self.inner
             .lock()
@@ -182,7 +186,7 @@ impl Sessions {
             .collect()
     }
 
-    /// Agents that take work.
+    /// The connected agents that accept work: those that are neither draining nor in a backoff.
     pub(crate) fn taking_work(&self) -> Arc<BTreeSet<(AgentId, Incarnation)>> {
         let now = Instant::now();
         let mut inner = self.inner.lock();
@@ -201,19 +205,20 @@ impl Sessions {
             .map(|(agent, entry)| (*agent, entry.incarnation))
             .collect();
         let set = Arc::new(set);
-        // A set that time changes is not kept.
+        // Do not cache the set while a backoff is running, because the set changes when the backoff
+        // ends.
         if inner.sessions.values().all(|entry| entry.rests_until.is_none()) {
             inner.takes_work = Some(Arc::clone(&set));
         }
         set
     }
 
-    /// Agents that have declined an offer and accepted none since, and why they did.
+    /// The agents that have declined an offer and accepted none since, with their reasons.
     pub(crate) fn declined(&self) -> BTreeMap<AgentId, String> {
         self.reasons(|entry| entry.declined > 0)
     }
 
-    /// The same with those that were offered nothing, and would decline it.
+    /// Like `declined`, but also includes agents that have reported that they are unhealthy.
     pub(crate) fn unfit(&self) -> BTreeMap<AgentId, String> {
         self.reasons(|entry| entry.declined > 0 || entry.is_unfit)
     }
@@ -224,7 +229,7 @@ impl Sessions {
         meant.map(|(agent, entry)| (*agent, entry.reason.clone())).collect()
     }
 
-    /// Waits for a change of [`Sessions::taking_work`]; the end of a rest is one.
+    /// Waits until [`Sessions::taking_work`] may have changed, including at the end of a backoff.
     pub(crate) async fn changed(&self) {
         let rested =
             self.inner.lock().sessions.values().filter_map(|entry| entry.rests_until).min();
@@ -239,13 +244,13 @@ impl Sessions {
 }
 
 impl Session {
-    /// The agent takes no more offers.
+    /// Stops all further offers to this agent.
     pub(crate) fn drain(&self) {
         self.edit(|entry| entry.draining = true);
     }
 
-    /// The agent declined an offer: it gets no other for a while. What else it declines
-    /// meanwhile was offered before.
+    /// Starts a backoff after the agent has declined an offer. Declines during a backoff do not
+    /// extend it, because they answer earlier offers.
     pub(crate) fn declined(&self, reason: &str) {
         self.edit(|entry| {
             let now = Instant::now();
@@ -258,7 +263,8 @@ impl Session {
         });
     }
 
-    /// The agent says why it would decline an offer. Empty: no more, so that its rest is over.
+    /// Records the agent's reason for being unhealthy. An empty reason means that it has recovered,
+    /// and ends its backoff.
     pub(crate) fn is_unfit(&self, reason: &str) {
         self.edit(|entry| {
             entry.is_unfit = !reason.is_empty();
@@ -269,12 +275,13 @@ impl Session {
         });
     }
 
-    /// What the agent was to be offered cannot be had for now, which is not its fault.
+    /// Pauses offers briefly because an offer's data is unavailable. This does not count as a
+    /// decline.
     pub(crate) fn rest(&self) {
         self.sessions.rest(self.agent);
     }
 
-    /// The agent accepted an offer: whatever it lacked has come back.
+    /// Resets the backoff after the agent has accepted an offer.
     pub(crate) fn accepted(&self) {
         let declined = {
             let inner = self.sessions.inner.lock();
@@ -339,7 +346,7 @@ mod tests {
         sessions.tell(AGENT, FIRST, Notice::Offer(lease()));
         sessions.tell(AGENT, SECOND, Notice::Revoke(lease()));
         assert_eq!(new.outbox.recv().await, Some(Notice::Revoke(lease())));
-        // The end of the old one does not take the agent off the list.
+        // Dropping the old session must not disconnect the agent.
         drop(old);
         assert_eq!(*sessions.taking_work(), BTreeSet::from([(AGENT, SECOND)]));
         drop(new);
@@ -352,7 +359,7 @@ mod tests {
         let session = sessions.open(AGENT, FIRST);
         sessions.changed().await;
         assert_eq!(sessions.taking_work().len(), 1);
-        // Two that were offered at once.
+        // Two declines of simultaneous offers count as one.
         session.declined("no disk");
         session.declined("no disk");
         for rest in [REST, REST * 2, REST * 4] {

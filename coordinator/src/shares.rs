@@ -29,30 +29,31 @@ use tonic::Status;
 
 use crate::cache::Cache;
 
-/// Trees that are remembered, and agents of each: those that said so last.
+/// Maximum number of tracked trees. Each tree lists the `HOLDERS_MAX` agents that announced it most
+/// recently.
 const TREES_MAX: usize = 100_000;
 const HOLDERS_MAX: usize = 16;
 
-/// Holders that are named.
+/// Maximum number of peers in one response.
 const NAMED_MAX: usize = 3;
 
-/// So many agents have to complain of one.
+/// Number of distinct agents that must report corrupt data before a peer is excluded.
 const COMPLAINTS_MIN: usize = 2;
 
-/// Longest endpoint, bytes.
+/// Maximum length of a peer's endpoint.
 const ENDPOINT_BYTES_MAX: usize = 300;
 
 type Connected = BTreeSet<(AgentId, Incarnation)>;
 
-/// Who has what.
+/// Records which agents can serve each tree.
 #[derive(Debug)]
 pub(crate) struct Shares {
     trees: Cache<(Space, Digest), Vec<AgentId>>,
-    /// Held while a tree's agents change, too.
+    /// This lock is also held while a tree's list of agents is updated.
     servers: Mutex<BTreeMap<AgentId, Server>>,
 }
 
-/// An agent that serves others.
+/// An agent that serves blobs to other agents.
 #[derive(Debug)]
 struct Server {
     incarnation: Incarnation,
@@ -61,11 +62,11 @@ struct Server {
     complaints: BTreeSet<AgentId>,
 }
 
-/// Who asks.
+/// The agent that requests peers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asker<'a> {
     pub(crate) agent: &'a Agent,
-    /// Where the call comes from.
+    /// The source IP address of the request.
     pub(crate) address: Option<IpAddr>,
     pub(crate) space: Space,
 }
@@ -77,7 +78,8 @@ impl Default for Shares {
 }
 
 impl Shares {
-    /// Notes what the request says, and names holders among the agents that take work.
+    /// Records the announcement and any complaint in `request`, and returns connected peers that
+    /// have the tree.
     pub(crate) fn share(
         &self,
         (state, connected): (&State, &Connected),

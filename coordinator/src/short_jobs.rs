@@ -25,14 +25,16 @@ use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation, Timestamp};
 use tokio::time::Instant;
 
-/// For so long an end counts: longer than an agent gathers them.
+/// How long a finished job counts as recent. Longer than the time for which an agent batches
+/// completions.
 const JUST: Duration = Duration::from_millis(50);
 
-/// Of the one agent of a person's machine; a fleet has none.
+/// Controls the extra slots that the agent of `stead run` has for short jobs. On a farm, `slots` is
+/// 0.
 #[derive(Debug, Default)]
 pub(crate) struct ShortJobs {
     pub(crate) slots: u32,
-    /// The last ones with their keys, as many as there are slots.
+    /// The finish time and key of the most recent jobs, at most `slots` of them.
     ends: Mutex<VecDeque<(Instant, String)>>,
 }
 
@@ -41,14 +43,15 @@ impl ShortJobs {
         Self { slots, ..Self::default() }
     }
 
-    /// A job of this key has ended.
+    /// Records that a job with this key has finished.
     pub(crate) fn note_end(&self, key: &str) {
         let mut ends = self.ends.lock();
         ends.push_front((Instant::now(), key.to_owned()));
         ends.truncate(self.slots as usize);
     }
 
-    /// One batch of [`placement::place`], up to the first job that would take a slot which is kept from it.
+    /// Runs [`placement::place`], but stops at the first job that would need an extra slot that it
+    /// may not use.
     pub(crate) fn place(
         &self,
         state: &State,
@@ -70,12 +73,13 @@ impl ShortJobs {
             None if chosen.len() < for_all as usize => return chosen,
             None => chosen.len(),
         };
-        // With only kept slots left the pass may have come to a large job, and kept room for it although it is not the next.
+        // Redo the pass from the saved memory. With only extra slots left, the first pass may have
+        // reserved resources for a large job that is not next in line.
         *memory = before;
         placement::place(state, now, agents, max, memory)
     }
 
-    /// How many of them a job of this key does not get now.
+    /// The number of extra slots that a job with this key may not use now.
     fn kept_from(&self, key: &str) -> u32 {
         let (ends, now) = (self.ends.lock(), Instant::now());
         self.slots - ends.iter().filter(|(at, of)| now - *at < JUST && of == key).count() as u32
@@ -100,11 +104,11 @@ mod tests {
         assert_eq!(short.kept_from("lint"), 2);
     }
 
-    /// An agent with two slots for all, and three that are kept.
+    /// An agent with two regular slots and three extra slots for short jobs.
     struct Machine(Stage, ShortJobs, Memory);
 
     impl Machine {
-        /// The first two of these jobs have its leases.
+        /// Admits `jobs` and leases the first two to the agent.
         fn running(jobs: &str) -> Self {
             let mut stage = Stage::default();
             stage.tell(&format!(
@@ -115,7 +119,7 @@ mod tests {
             Self(stage, ShortJobs::new(3), Memory::default())
         }
 
-        /// The numbers of the jobs that get a lease, when those of the start have waited for long.
+        /// Runs placement at time `long_after` and returns the IDs of the jobs that get a lease.
         fn next(&mut self, long_after: Timestamp) -> Vec<u64> {
             let Self(Stage { state, .. }, short, memory) = self;
             let agent = state.agent(AgentId::from_counter(1)).unwrap();

@@ -1,17 +1,25 @@
-//! Whether the others use this very object store: a copy of it has the group's mark, too.
+//! Detects whether all coordinators use the same object store. The cluster's marker is not enough,
+//! because a copy of the store contains it too.
 //!
-//! 1. Each coordinator puts an empty object, its sign, and then tells the sign's number in answers to pings.
-//! 2. It puts a new one when anybody has started, and else every few minutes, for a mount may change under it. So all
-//!    soon have signs that no copy has.
-//! 3. Each looks once for each sign that it is told of, and again while it does not find it. That counts once its own is put.
-//! 4. What it has found of a voter stands while that one is away: a majority does not become a tie by a restart.
-//! 5. Who finds more of the voters elsewhere than in its store gives way. It does not stop: it may be the others that
-//!    are wrong, and a quorum may need it. In a tie all go on.
-//! 6. The leader tells of all whose signs it does not find, for they may not know: who starts sees no sign of one that is away.
+//! 1. Each coordinator writes an empty probe object with a random number, and reports that number
+//!    in its ping responses.
+//! 2. A coordinator writes a new probe whenever any coordinator restarts, and otherwise every few
+//!    minutes, because a mount can change at any time. A copy of the store soon lacks the current
+//!    probes.
+//! 3. Each coordinator looks up every reported probe, and retries until it finds the probe. A
+//!    missing probe counts only after the coordinator has written its own.
+//! 4. The result for a voter is kept while that voter is offline, so a restart does not turn a
+//!    majority into a tie.
+//! 5. A coordinator that finds more voters on another store than on its own gives up leadership and
+//!    redirects blob requests. It keeps running, because the others may be the misconfigured ones
+//!    and the quorum may need it. In a tie, all coordinators continue.
+//! 6. The leader reports every coordinator whose probe is missing. That coordinator may not know,
+//!    because after a restart it has no probes from offline peers.
 //!
-//! No sign is ever overwritten, so that no cache of a mount shows an old one; the one before the newest stays for who
-//! hears late. A version without signs tells 0, and soon counts for neither side.
-//! A copy that is kept up to date in both directions passes for one store.
+//! Probes are never overwritten, so a mount's cache cannot serve a stale probe. The previous probe
+//! is kept for peers that learn of the new one late. An older version without probes reports 0, and
+//! soon counts for neither side. A copy that is synchronized in both directions is treated as the
+//! same store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -23,35 +31,40 @@ use tokio::time::Instant;
 use crate::peers::{Apart, Peers};
 use crate::replica::Membership;
 
-/// `signs/STORAGE_ID/NUMBER`.
+/// Probes are stored as `signs/STORAGE_ID/NUMBER`.
 const FOLDER: &str = "signs";
 
-/// For how long a sign serves while nobody starts. Writes cost money.
+/// Interval between probes while no coordinator restarts. It is long because writes cost money.
 const RENEWED_AFTER: Duration = Duration::from_secs(300);
 
-/// Looks for which a peer that has started may be without a sign, until what was found of it is forgotten.
+/// Number of checks for which a restarted peer may report no probe before its earlier result is
+/// discarded.
 const UNSIGNED_LOOKS_MAX: u32 = 3;
 
-/// What one coordinator has put and found.
+/// This coordinator's own probe, and its results for the peers' probes.
 #[derive(Debug, Default)]
 pub(crate) struct Signs {
-    /// Of each peer, the last sign that was looked for, and whether it was there.
+    /// For each peer, the last probe that was looked up and whether it was found.
     found: BTreeMap<u64, (u64, bool)>,
-    /// For how many looks each has told none.
+    /// For each peer, the number of consecutive checks in which it reported no probe.
     unsigned: BTreeMap<u64, u32>,
-    /// For which incarnations its own was put, and when.
+    /// The combined incarnations for which this coordinator's probe was written, and the time of
+    /// the write.
     put: Option<(u64, Instant)>,
-    /// One that could not be put yet. The origin tells of that write until the same is made.
+    /// A probe that could not be written yet. The number is reused, because the object store client
+    /// reports the failure until the same write succeeds.
     next: Option<u64>,
 }
 
 impl Signs {
-    /// Puts a new sign where that is due, looks for those of the others, and notes in `peers` whether this one is apart.
-    /// What fails is tried again by the next look; the origin itself tells of it.
+    /// Writes a new probe if one is due, looks up the peers' probes, and records any mismatch in
+    /// `peers`. A failed operation is reported by the object store client and retried on the next
+    /// call.
     pub(crate) async fn look(&mut self, origin: &Origin, peers: &Peers, membership: &Membership) {
         let errors = peers.origin_errors();
         let is_well = |id| errors.get(&id).is_some_and(String::is_empty);
-        // A mount may have been mended, and the signs lie in what was there before.
+        // A mount may have been fixed since the probe was written, which leaves the probe in the
+        // previously mounted directory.
         if peers.apart.lock().is_some() || errors.values().any(|it| !it.is_empty()) {
             let own = name(peers.own_sign.load(Ordering::Relaxed));
             if let Ok(None) = origin.object(&[FOLDER, &peers.me().storage_id, &own]).await {
@@ -64,7 +77,8 @@ impl Signs {
         let unsigned = std::mem::take(&mut self.unsigned);
         for (peer, (storage_id, sign)) in peers.signs() {
             if sign == 0 {
-                // That it cannot write does not say that it has moved.
+                // A peer that cannot write a probe has not necessarily changed its store, so keep
+                // its earlier result.
                 if !is_well(peer) {
                     continue;
                 }
@@ -83,13 +97,15 @@ impl Signs {
     }
 
     fn note(&mut self, peer: u64, sign: u64, is_there: bool) {
-        // Where it cannot write, nor may the others, whose signs somebody has removed.
+        // Ignore a missing probe unless this coordinator could write its own. If the store rejects
+        // writes, the peers cannot replace deleted probes either.
         if is_there || self.put.is_some() {
             self.found.insert(peer, (sign, is_there));
         }
     }
 
-    /// `is_well`: whether a peer answers, and says nothing against its own store.
+    /// Returns the mismatch if this coordinator's store is in the minority or tied. `is_well` is
+    /// true for a peer that responds and reports no store error.
     fn apart(&self, me: u64, voters: &[u64], is_well: impl Fn(u64) -> bool) -> Option<Apart> {
         let is_here = |id: &u64| self.found.get(id).map(|it| it.1).or((*id == me).then_some(true));
         let here = voters.iter().filter(|id| is_here(id) == Some(true)).count();
@@ -141,7 +157,8 @@ mod tests {
 
     #[test]
     fn who_is_not_with_most_of_the_voters_is_apart() {
-        // Whether it gives way. Number 3 has trouble with its store, or is away.
+        // The expected value is whether replica 1 is outvoted. Replica 3 is offline or has a store
+        // error.
         for (voters, found, want) in [
             (&[1, 2, 3][..], &[(2, true), (3, true)][..], None),
             (&[1, 2, 3], &[(2, false), (3, true)], None),
@@ -149,7 +166,7 @@ mod tests {
             (&[1, 2, 3], &[(2, false)], Some(false)),
             (&[1, 2, 3], &[(3, false)], None),
             (&[1, 2, 3], &[], None),
-            // A learner goes by the voters, and no voter by a learner.
+            // A learner compares itself with the voters, but voters ignore learners.
             (&[2], &[(2, false)], Some(true)),
             (&[2], &[], None),
             (&[1], &[(2, false)], None),

@@ -1,4 +1,5 @@
-//! The leader removes what coordinators that were killed left half written in a shared directory.
+//! Deletes the partially written files that killed coordinators left in a directory-backed object
+//! store. Only the leader does this.
 
 use std::time::Duration;
 
@@ -9,18 +10,19 @@ use crate::peers::addresses;
 use crate::replica::Replica;
 use crate::run_objects::{LOGS, PINS};
 
-/// The folders of an origin that are written to all the time.
+/// The object store directories that are written regularly.
 const FOLDERS: [&str; 9] =
     ["cas", "ac", "collector", "known", "discovery", addresses::FOLDER, caches::FOLDER, LOGS, PINS];
 
-/// Between two sweeps of one coordinator: each reads all those folders.
+/// Interval between sweeps. It is long because each sweep lists all of these directories.
 const PERIOD: Duration = Duration::from_secs(24 * 3_600);
 
-/// Sweeps as soon as this replica leads, and then once a day while it does. Until it is dropped.
+/// Sweeps when this replica first becomes the leader, and then at most once a day. Runs until the
+/// future is dropped.
 ///
 /// # Errors
 ///
-/// None: what fails is tried again.
+/// Never fails. A failed sweep is retried the next day.
 pub(crate) async fn sweep(origin: Origin, replica: Replica) -> anyhow::Result<()> {
     let mut standing = replica.standing();
     while standing.wait_for(|standing| standing.leads).await.is_ok() {

@@ -26,10 +26,10 @@ use crate::run_objects::lineage;
 
 const FOLDER: &str = "taken-over";
 
-/// Between two looks.
+/// Interval between checks for a takeover.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Clusters that are followed from one to the next.
+/// Maximum length of the chain of successor clusters that is followed.
 const CHAIN_MAX: usize = 1_000;
 
 /// Time for a coordinator to exit once it has seen the takeover.
@@ -73,11 +73,11 @@ pub(crate) async fn stop(origin: &Origin, rivals: &[String], own: &str) -> Resul
     Ok(())
 }
 
-/// Whether this cluster may go on.
+/// Checks that no restored farm has replaced this cluster.
 ///
 /// # Errors
 ///
-/// It is known to be taken over.
+/// The object store records a takeover of this cluster.
 pub(crate) async fn check(origin: &Origin, cluster: &str) -> anyhow::Result<()> {
     let Ok(Some(new)) = successor(origin, cluster).await else { return Ok(()) };
     bail!(
@@ -88,11 +88,11 @@ pub(crate) async fn check(origin: &Origin, cluster: &str) -> anyhow::Result<()> 
     )
 }
 
-/// Looks until it is dropped.
+/// Checks for a takeover periodically, until the future is dropped.
 ///
 /// # Errors
 ///
-/// As [`check`].
+/// See [`check`].
 pub(crate) async fn watch(origin: Origin, cluster: String) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(PERIOD).await;

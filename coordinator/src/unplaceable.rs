@@ -1,8 +1,8 @@
-//! Gives up jobs that wait for an agent which nobody knows of.
+//! Fails queued jobs that no registered agent can run, after a configured timeout.
 //!
-//! That one waits so is said at once, by `stead watch` and `stead explain`; it is left in
-//! the queue, for a fleet may be about to grow. Only when it has waited for a configured
-//! time does it fail. The time counts in the leader's memory: a new leader begins anew.
+//! Such a job stays queued at first, because a matching agent may be about to join. `stead watch`
+//! and `stead explain` show the problem immediately. The timers live in the leader's memory and
+//! restart after a change of leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::replica::Replica;
 
-/// How often the queue is looked at. What is in it for good can wait as long.
+/// Interval between scans of the queue.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Most jobs that are looked after at once; others come when these are gone.
+/// Maximum number of jobs tracked at once. Others are found once these have left the queue.
 const JOBS_MAX: usize = 10_000;
 
-/// Runs until `stop`. `patience`: how long such a job may wait.
+/// Fails jobs that have been unplaceable for longer than `timeout`, until `stop` is cancelled.
 pub(crate) async fn run(
     replica: Replica,
     patience: Duration,
@@ -43,7 +43,7 @@ pub(crate) async fn run(
         let jobs = unplaceable.into_iter().flat_map(|(_, jobs)| jobs);
         let overdue = waiting.overdue(Instant::now(), jobs, patience);
         for jobs in overdue.chunks(JOBS_PER_PROPOSAL_MAX) {
-            // Whatever the answer, the next look at the queue sees what came of it.
+            // The next scan retries if necessary.
             if let Err(error) = replica.propose(Proposal::GiveUp { jobs: jobs.to_vec() }).await {
                 tracing::warn!(%error, "cannot fail jobs that no agent can run");
                 break;
@@ -53,14 +53,15 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Since when which jobs were seen to wait.
+/// Tracks since when each job has been unplaceable.
 #[derive(Debug, Default)]
 struct Waiting {
     since: BTreeMap<JobId, Instant>,
 }
 
 impl Waiting {
-    /// Takes in which jobs wait now, and answers which of them have waited long enough.
+    /// Updates the timers for the currently unplaceable `jobs`, and returns those that have
+    /// exceeded `timeout`.
     fn overdue(
         &mut self,
         now: Instant,

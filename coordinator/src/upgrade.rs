@@ -1,6 +1,8 @@
-//! An upgrade can be taken back until it is committed: the feature level is raised some time after
-//! the last coordinator knows the next one, or when an admin says so. When that time began stands in
-//! the state, so it is the same whoever leads.
+//! Commits an upgrade by raising the feature level. Until then, the upgrade can be rolled back.
+//!
+//! The level is raised a grace period after the last coordinator supports it, or earlier on an
+//! admin's request. The start of the grace period is in the replicated state, so a leader change
+//! does not affect it.
 
 use std::time::Duration;
 
@@ -12,23 +14,24 @@ use tokio_util::sync::CancellationToken;
 
 use crate::replica::Replica;
 
-/// Bounds of the time between two looks. A leader whose clock has jumped hands over sooner than the
-/// longer one.
+/// Bounds for the interval between checks. A leader whose clock has jumped loses leadership in less
+/// than `PERIOD_MAX`.
 const PERIOD_MIN: Duration = Duration::from_millis(100);
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 
-/// The upgrade that all coordinators have, and that is committed by itself `grace_ms` later.
+/// Returns the upgrade that all coordinators support, with the time at which it will be committed
+/// automatically.
 pub(crate) fn pending(state: &State, grace_ms: u64) -> Option<v1::PendingUpgrade> {
     let (feature_level, since) = state.pending_upgrade()?;
     Some(v1::PendingUpgrade { feature_level, commit_ms: since.plus_ms(grace_ms).as_ms() })
 }
 
-/// Commits upgrades whose time is over, where this replica leads and its version `knows` their level.
-/// Until `stop`.
+/// Commits upgrades after their grace period, until `stop` is cancelled. It acts only on the
+/// leader, and only for levels up to `supported_level`.
 ///
 /// # Errors
 ///
-/// None: what fails is tried again.
+/// Never fails. A failed proposal is retried.
 pub(crate) async fn run(
     replica: Replica,
     knows: u32,
@@ -43,7 +46,7 @@ pub(crate) async fn run(
         let due = pending(&replica.view(), grace_ms).filter(|upgrade| {
             leads && upgrade.feature_level <= knows && upgrade.commit_ms <= now_ms()
         });
-        // At two looks in a row, for it cannot be undone.
+        // Require two consecutive checks to agree, because a commit cannot be undone.
         if let Some(upgrade) = due.filter(|_| due == due_before) {
             let level = upgrade.feature_level;
             match replica.propose(Proposal::SetFeatureLevel { level }).await {

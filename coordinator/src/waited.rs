@@ -1,5 +1,7 @@
-//! Why jobs waited. The state does not say afterwards, so the leader looks once a second; what it saw for most of the
-//! time goes with the offer into the attempt's result.
+//! Records the main reason why each job waited in the queue.
+//!
+//! The state keeps no history of wait reasons, so the leader samples them once a second. The most
+//! frequent reason is sent with the job's offer and ends up in the attempt's result.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,19 +19,20 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Limit on the unfinished jobs that are examined, oldest run first.
 const JOBS_MAX: usize = 20_000;
 
-/// Each reason with by how many looks it leads all others (Boyer and Moore's majority vote). Clones share it.
+/// Each job's leading wait reason and its lead in samples, following the Boyer-Moore majority vote.
+/// Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Waited(Arc<Mutex<BTreeMap<JobId, Vote>>>);
 
 type Vote = (Arc<str>, u32);
 
 impl Waited {
-    /// Empty where it was never seen to wait.
+    /// The job's main wait reason, or an empty string if it was never seen waiting.
     pub(crate) fn of(&self, job: JobId) -> String {
         self.0.lock().get(&job).map(|it| it.0.to_string()).unwrap_or_default()
     }
 
-    /// It can be ended anywhere.
+    /// Samples wait reasons while this coordinator leads. Safe to cancel at any point.
     pub(crate) async fn run(self, replica: Replica, sessions: Arc<Sessions>) -> anyhow::Result<()> {
         loop {
             tokio::time::sleep(PERIOD).await;
@@ -54,7 +57,7 @@ impl Waited {
                 .wait(job)
                 .filter(|it| !matches!(it, Wait::Turn { .. }))
                 .map(|it| it.to_string());
-            // Its place in the line is of the moment.
+            // Drop the queue position after the `;`, which differs from sample to sample.
             let why = why.map(|why| {
                 head(why.split("; ").next().unwrap_or_default(), OUTCOME_MESSAGE_BYTES_MAX)
                     .to_owned()

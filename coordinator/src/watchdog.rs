@@ -1,8 +1,10 @@
-//! Whether the replica goes on. A disk may hang without an error: then the replica's thread
-//! waits in a write, and the others elect another leader, but this process would go on to
-//! serve as what it was, and keep its clients waiting. So it ends, for all who are connected
-//! to go elsewhere; but only where others do go on: if the disks of all hang for a while, as
-//! for a snapshot of their machines, nobody would be better off.
+//! Stops the coordinator if its Raft thread makes no progress.
+//!
+//! A disk can hang without returning an error. The other replicas then elect a new leader, but this
+//! process would keep its clients waiting. Exiting makes those clients reconnect elsewhere.
+//!
+//! The coordinator exits only if another replica is leading. If all disks hang at once, as during a
+//! machine snapshot, exiting would not help.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +15,17 @@ use tokio_util::sync::CancellationToken;
 use crate::peers::Peers;
 use crate::replica::Replica;
 
-/// How often is looked.
+/// Interval between progress checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Periods in which nothing was done after which that is said, …
+/// Number of checks without progress after which a warning is logged.
 const SLOW_PERIODS: u32 = 3;
 
-/// … and after which the coordinator ends. Counted, so that a process that was stopped for
-/// as long does not end when it goes on.
+/// Number of checks without progress after which the coordinator exits. Checks are counted instead
+/// of time, so that a suspended process does not exit when it resumes.
 const SILENT_PERIODS_MAX: u32 = 10;
 
-/// The replica stands still, so that nobody need wait for its end either.
+/// The replica's thread is stuck, so shutdown must not wait for it.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the Raft replica made no progress for {0:?} because the disk is not responding; this \
@@ -31,11 +33,11 @@ const SILENT_PERIODS_MAX: u32 = 10;
 )]
 pub(crate) struct Hangs(Duration);
 
-/// Looks until `stop`.
+/// Monitors the replica until `stop` is cancelled.
 ///
 /// # Errors
 ///
-/// [`Hangs`], where others go on.
+/// `ReplicaStalled` if this replica is stuck while another replica leads.
 pub(crate) async fn run(
     peers: Arc<Peers>,
     replica: Replica,
@@ -46,8 +48,8 @@ pub(crate) async fn run(
     let (mut seen, mut silent) = (0, 0);
     while stop.run_until_cancelled(periods.tick()).await.is_some() {
         let rounds = replica.rounds();
-        // A start takes as long as it takes: the whole log may have to be applied.
-        // Nor has one that is alone anything to do for others.
+        // Startup has no time limit, because it may replay the whole log. A lone replica is exempt
+        // too, because it sleeps while idle.
         let stands = rounds == seen && rounds > 0;
         let alone = replica.membership().is_alone(replica.id());
         silent = if stands && !alone { silent + 1 } else { 0 };

@@ -1,12 +1,13 @@
-//! Time zones by their names, of IANA's database as this program has it: all coordinators of a version agree.
+//! Looks up time zones by IANA name. The database is built into the binary, so all coordinators of
+//! one version agree.
 
 use jiff::tz::TimeZone;
 
-/// UTC for no name.
+/// Returns the named time zone, or UTC for an empty name.
 ///
 /// # Errors
 ///
-/// That there is none of the name, for people.
+/// A message for the user if the name is unknown.
 pub(crate) fn named(name: &str) -> Result<TimeZone, String> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);

@@ -1,5 +1,5 @@
-//! Stories about the coordinator, in one program: they share both the time to build it and the
-//! processors.
+//! Integration tests for the coordinator. They share one binary so that they are built once and run
+//! in parallel.
 #![allow(clippy::unwrap_used, reason = "a story that fails should fail loudly")]
 
 mod agent;

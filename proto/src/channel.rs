@@ -1,4 +1,7 @@
-//! Channels over connections of any kind. All are made here, of one type, for tonic is compiled anew for each.
+//! Creates gRPC channels over any kind of connection.
+//!
+//! All channels use one boxed connector type, because tonic's client is compiled again for each
+//! connector type.
 
 use std::io;
 
@@ -10,21 +13,21 @@ use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::BoxError;
 
-/// Bytes in flight in each direction of a connection in memory.
+/// The buffer size in each direction of an in-memory connection.
 const DUPLEX_BYTES: usize = 256 << 10;
 
-/// Bytes both ways, over whatever it is.
+/// Any bidirectional byte stream.
 pub trait Bytes: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
 
-/// An open connection.
+/// An open connection of any kind.
 pub type Stream = Box<dyn Bytes>;
 
-/// Where a server of this process takes connections.
+/// Hands in-memory connections to a server in the same process.
 pub type Port = mpsc::Sender<io::Result<DuplexStream>>;
 
-/// It connects when it is first used, and again whenever it broke.
+/// Creates a channel that calls `connect` on first use, and again whenever the connection breaks.
 pub fn lazy<F, S, E>(settings: &Endpoint, connect: impl Fn() -> F + Send + 'static) -> Channel
 where
     F: Future<Output = Result<S, E>> + Send + 'static,
@@ -35,11 +38,11 @@ where
     erased(settings, Box::new(move || connect().map(erase).boxed()))
 }
 
-/// Connects to a server of this process.
+/// Opens an in-memory connection to a server in the same process.
 ///
 /// # Errors
 ///
-/// `ConnectionRefused` once that has ended.
+/// Returns `ConnectionRefused` if the server has stopped.
 pub async fn in_memory(port: Port) -> io::Result<DuplexStream> {
     let (here, there) = tokio::io::duplex(DUPLEX_BYTES);
     port.send(Ok(there)).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;

@@ -1,4 +1,5 @@
-//! Conversions between wire and model. Parsing happens here; what comes out is trusted.
+//! Conversions between wire types and model types. Input is validated here, so the resulting values
+//! can be trusted.
 
 use steading_model::{
     Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Role, Trust, Work,
@@ -6,7 +7,7 @@ use steading_model::{
 
 use crate::{reapi, v1};
 
-/// Why a message is not what it should be. Always the sender's mistake.
+/// An invalid field in a protobuf message. This is always the sender's error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
     #[error("`{field}` is not a valid digest")]
@@ -25,12 +26,12 @@ impl From<ConvertError> for tonic::Status {
     }
 }
 
-/// A REAPI digest as ours.
+/// Converts a REAPI digest to a `Digest`.
 ///
 /// # Errors
 ///
-/// [`ConvertError::Digest`] where the hash is not 64 lower-case hexadecimal
-/// digits or the size is negative.
+/// Returns [`ConvertError::Digest`] if the hash is not 64 lowercase hexadecimal digits or the size
+/// is negative.
 pub fn blob_digest(field: &'static str, wire: &reapi::Digest) -> Result<Digest, ConvertError> {
     let size = u64::try_from(wire.size_bytes).map_err(|_| ConvertError::Digest {
         field,
@@ -39,17 +40,17 @@ pub fn blob_digest(field: &'static str, wire: &reapi::Digest) -> Result<Digest, 
     Digest::from_hex(&wire.hash, size).map_err(|source| ConvertError::Digest { field, source })
 }
 
-/// Our digest as REAPI's.
+/// Converts a `Digest` to a REAPI digest.
 pub fn reapi_digest(digest: &Digest) -> reapi::Digest {
     reapi::Digest { hash: digest.hash_hex(), size_bytes: digest.size as i64 }
 }
 
-/// The digest function of a request; `UNKNOWN` stands for SHA-256, as the API says
-/// for functions told by length.
+/// Converts a request's digest function. `UNKNOWN` means SHA-256, because REAPI then infers the
+/// function from the hash length.
 ///
 /// # Errors
 ///
-/// [`ConvertError::Enum`] for a function that we do not serve.
+/// Returns [`ConvertError::Enum`] for an unsupported function.
 pub fn digest_function(value: i32) -> Result<DigestFunction, ConvertError> {
     match reapi::digest_function::Value::try_from(value) {
         Ok(reapi::digest_function::Value::Blake3) => Ok(DigestFunction::Blake3),
@@ -60,7 +61,7 @@ pub fn digest_function(value: i32) -> Result<DigestFunction, ConvertError> {
     }
 }
 
-/// REAPI's request for these blobs, uncompressed.
+/// Builds a REAPI request that reads these blobs without compression.
 pub fn reapi_batch_read(
     instance: &str,
     function: DigestFunction,
@@ -74,7 +75,7 @@ pub fn reapi_batch_read(
     }
 }
 
-/// REAPI's number of a digest function.
+/// The REAPI enum value of a digest function.
 pub fn reapi_digest_function(function: DigestFunction) -> i32 {
     match function {
         DigestFunction::Blake3 => reapi::digest_function::Value::Blake3 as i32,
@@ -82,7 +83,8 @@ pub fn reapi_digest_function(function: DigestFunction) -> i32 {
     }
 }
 
-/// Converts an enum of the model to that of the wire with the same names, and back.
+/// Implements conversions in both directions between a model enum and the protobuf enum with the
+/// same variant names.
 macro_rules! same_variants {
     ($name:ident { $($variant:ident),* }) => {
         impl From<$name> for v1::$name {
@@ -94,7 +96,7 @@ macro_rules! same_variants {
         }
 
         impl v1::$name {
-            /// The model's; none where it is unspecified.
+            /// Converts to the model enum. Returns `None` for `Unspecified`.
             pub fn to_model(self) -> Option<$name> {
                 match self {
                     Self::Unspecified => None,
@@ -105,9 +107,9 @@ macro_rules! same_variants {
     };
 }
 
-// Unspecified while there is none yet.
+// `Unspecified` means that there is no conclusion yet.
 same_variants! { Conclusion { Success, Failure, Cancelled, Skipped } }
-// Unspecified for a success.
+// `Unspecified` means success.
 same_variants! {
     FailureClass { User, Timeout, Cancelled, AgentLost, Preempted, ImagePull, Cache, Config, Oom }
 }
@@ -116,31 +118,31 @@ same_variants! { Role { Coordinator, Agent, Client, Admin } }
 same_variants! { Trust { Foreign, Own, Trusted } }
 
 impl v1::Run {
-    /// From when its time counts: what lay between its end and a retry is none of it.
+    /// The time from which the run's duration is measured: its creation, or its latest retry.
     pub fn began_ms(&self) -> u64 {
         self.created_ms.max(self.retried_ms)
     }
 }
 
 impl v1::Lease {
-    /// The wire's lease of this work and epoch.
+    /// Creates the protobuf lease for this work and epoch.
     pub fn new(work: Work, epoch: Epoch) -> Self {
         Self { job_id: work.job.counter(), attempt: work.attempt, epoch: epoch.counter() }
     }
 
-    /// The leased work.
+    /// The job attempt that the lease covers.
     pub fn work(&self) -> Work {
         Work { job: JobId::from_counter(self.job_id), attempt: self.attempt }
     }
 
-    /// The fencing token.
+    /// The lease's epoch, which is its fencing token.
     pub fn lease_epoch(&self) -> Epoch {
         Epoch::from_counter(self.epoch)
     }
 }
 
 impl v1::LogChunk {
-    /// The chunk's bytes, or its notice as a line of the log.
+    /// Returns the chunk's data, or its notice formatted as a log line.
     pub fn into_text(self) -> prost::bytes::Bytes {
         match self.notice.is_empty() {
             true => self.data,

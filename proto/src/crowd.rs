@@ -1,5 +1,5 @@
-//! What is held for whoever comes, bounded in number, so that one who comes all the time
-//! leaves room for others.
+//! Shares a bounded number of slots, such as connections, fairly among owners. One busy owner
+//! cannot crowd out the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Things by whom they are held for, the oldest first.
+/// A bounded collection of items with owners, which evicts from the owner that has the most items.
 #[derive(Debug)]
 pub struct Crowd<K, T> {
     max: usize,
@@ -16,14 +16,16 @@ pub struct Crowd<K, T> {
 }
 
 impl<K: Ord, T> Crowd<K, T> {
-    /// At most `max` at once. None has to go for another one of the same owner before its
-    /// `turn` is over: many that come all the time would all get nothing done.
+    /// Creates a collection of at most `max` items.
+    ///
+    /// An item younger than `grace` is never evicted for a new item of the same owner. Otherwise a
+    /// steady stream of arrivals would evict each other before any could finish.
     pub const fn new(max: usize, turn: Duration) -> Self {
         Self { max, turn, held: VecDeque::new() }
     }
 
-    /// Holds one more. Where that is one too many, gives back what is to go: the oldest of
-    /// whoever has the most, or the new one itself.
+    /// Adds an item. If the collection overflows, returns the evicted item: the oldest item of the
+    /// largest owner, or the new item itself.
     pub fn push(&mut self, whose: K, thing: T) -> Option<T> {
         let now = Instant::now();
         self.held.push_back((whose, now, thing));
@@ -42,13 +44,14 @@ impl<K: Ord, T> Crowd<K, T> {
         self.held.remove(at).map(|(.., thing)| thing)
     }
 
-    /// Forgets all but those that `keep` says.
+    /// Keeps only the items for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         self.held.retain(|(.., thing)| keep(thing));
     }
 }
 
-/// What an address is held for: who has one address of an IPv6 network has all of them.
+/// Returns the owner key for an IP address. IPv6 addresses are grouped by /64 prefix, because one
+/// host can use its whole prefix.
 pub fn block(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => {
@@ -70,7 +73,7 @@ mod tests {
         let mut crowd = Crowd::new(4, TURN);
         for (address, thing, goes) in [
             ("10.0.0.1", 1, None),
-            // One network, whatever it calls itself.
+            // These two addresses are in the same /64, so they count as one owner.
             ("2001:db8::1", 2, None),
             ("2001:db8::2", 3, None),
             ("::ffff:10.0.0.2", 4, None),

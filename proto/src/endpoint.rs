@@ -1,4 +1,4 @@
-//! Where a coordinator listens, as people and replicas write it, and the ways there.
+//! Parses coordinator addresses and connects to them.
 
 use std::path::PathBuf;
 
@@ -8,18 +8,18 @@ use tonic::transport::{Channel, Endpoint as TonicEndpoint, Uri};
 use crate::channel::{self, Stream};
 use crate::tls::{self, Identity};
 
-/// Where a coordinator listens.
+/// The address at which a coordinator listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Endpoint {
-    /// A Unix socket.
+    /// `unix:PATH`: a Unix domain socket.
     Unix(PathBuf),
-    /// `http://HOST:PORT`, plain text, this machine only.
+    /// `http://HOST:PORT`: unencrypted, and allowed only for loopback addresses.
     Loopback(Uri),
-    /// `https://HOST:PORT`, mTLS.
+    /// `https://HOST:PORT`: mutual TLS.
     Tls(String),
 }
 
-/// Why an endpoint cannot be used. Always the caller's mistake.
+/// The reason why an endpoint cannot be used. This is always the caller's error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     #[error("invalid endpoint `{0}`\n  hint: use https://HOST:PORT or unix:/PATH")]
@@ -44,7 +44,7 @@ impl std::str::FromStr for Endpoint {
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let form = || EndpointError::Form(text.to_owned());
         if let Some(path) = text.strip_prefix("unix:") {
-            // `unix:///path` is what gRPC's own names look like.
+            // Also accept `unix:///path`, the form that gRPC's name resolution uses.
             let path = path.strip_prefix("//").unwrap_or(path);
             return if path.is_empty() { Err(form()) } else { Ok(Self::Unix(path.into())) };
         }
@@ -74,35 +74,34 @@ impl std::fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// Reads what the command line or the environment says: one or several, separated
-    /// by commas.
+    /// Parses a comma-separated list of endpoints from the command line or the environment.
     ///
     /// # Errors
     ///
-    /// [`EndpointError`] for what is no endpoint, or none at all.
+    /// Returns [`EndpointError`] if an endpoint is invalid or the list is empty.
     pub fn read_all(text: &str) -> Result<Vec<Self>, EndpointError> {
         let texts = text.split(',').map(str::trim).filter(|text| !text.is_empty());
         let endpoints = texts.map(str::parse).collect::<Result<Vec<Self>, _>>()?;
         if endpoints.is_empty() { Err(EndpointError::Form(text.to_owned())) } else { Ok(endpoints) }
     }
 
-    /// Whether the other is reached in the same way, and so protected as well as this.
+    /// Whether both endpoints use the same transport, and are therefore equally secure.
     pub fn is_like(&self, other: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(other)
     }
 
-    /// Opens a connection, where the endpoint asks for it as `identity`. The coordinator
-    /// has answered when this returns; bound it in time.
+    /// Opens a connection and waits until the coordinator responds. `identity` is used for TLS
+    /// endpoints. The caller must apply a timeout.
     ///
     /// # Errors
     ///
-    /// What the system or the handshake says.
+    /// Returns the I/O or handshake error.
     pub async fn open(&self, identity: Option<&Identity>) -> std::io::Result<Stream> {
         self.connect(identity, true).await
     }
 
-    /// A channel in plain text, with these settings of [`no_address`]; those over mTLS are made by
-    /// [`tls::channel`]. It connects when it is first used, and again whenever it broke.
+    /// Creates an unencrypted channel that connects on first use and reconnects as needed. Build
+    /// `settings` from [`placeholder_endpoint`]. For mTLS, use [`tls::channel`].
     pub fn plain_channel(self, settings: &TonicEndpoint) -> Channel {
         channel::lazy(settings, move || {
             let endpoint = self.clone();
@@ -116,7 +115,8 @@ impl Endpoint {
         until_answered: bool,
     ) -> std::io::Result<Stream> {
         match self {
-            // A server speaks first. The system connects to one that is stopped as well.
+            // Wait for the server's first HTTP/2 frame, because connecting also succeeds if the
+            // server process is suspended.
             Self::Unix(path) => {
                 let stream = UnixStream::connect(path).await?;
                 if until_answered {
@@ -127,9 +127,10 @@ impl Endpoint {
             Self::Loopback(uri) => {
                 let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
                 let stream = TcpStream::connect((host, uri.port_u16().unwrap_or_default())).await?;
-                // Small messages must not wait for the peer's acknowledgement.
+                // Disable Nagle's algorithm, so that small messages are sent immediately.
                 stream.set_nodelay(true)?;
-                // A server of TLS gives up on a client that does not speak first.
+                // A TLS server waits for the client to send first, and eventually closes the
+                // connection.
                 if until_answered && stream.peek(&mut [0]).await? == 0 {
                     let why = "the server closed the connection without responding; does it \
                                listen on https://?";
@@ -145,7 +146,7 @@ impl Endpoint {
     }
 }
 
-/// The URI of requests over a connection that has no address of its own.
+/// A tonic endpoint with a dummy URI, for connections that a custom connector opens.
 pub fn no_address() -> TonicEndpoint {
     TonicEndpoint::from_static("http://steading.invalid")
 }

@@ -1,4 +1,5 @@
-//! What stands in front of a server's services, without what tower asks of each layer.
+//! A small middleware trait for gRPC servers, which avoids writing tower's `Layer` and `Service`
+//! boilerplate for each middleware.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -8,16 +9,16 @@ use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
 
-/// What comes of a call. One that fails has its status in it.
+/// The future response to a call. A failed call is a response with an error status.
 pub type Answer = BoxFuture<Response<Body>, Infallible>;
 
-/// Sees each call before the services do.
+/// Intercepts each call before it reaches the services.
 pub trait Middleware: Clone {
-    /// Answers it, or has `next` do so, which is ready.
+    /// Responds to `request` directly or forwards it to `next`, which is already ready.
     fn call(&self, request: Request<Body>, next: &mut impl Next) -> Answer;
 }
 
-/// The services behind a [`Middleware`].
+/// The inner services that a [`Middleware`] forwards calls to.
 pub trait Next:
     Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
     + Clone
@@ -34,11 +35,11 @@ impl<S> Next for S where
 {
 }
 
-/// A [`Middleware`] as a layer.
+/// Adapts a [`Middleware`] into a tower `Layer`.
 #[derive(Clone, Debug)]
 pub struct InFront<M>(pub M);
 
-/// Services with a [`Middleware`] in front of them.
+/// A tower `Service` that wraps the inner services in a [`Middleware`].
 #[derive(Clone, Debug)]
 pub struct Behind<M, S>(M, S);
 

@@ -1,18 +1,18 @@
-//! How a replica that does not lead says who does, and how one is known that says nothing.
+//! gRPC statuses that redirect a client from a follower to the leader, and detection of broken
+//! connections.
 //!
-//! The hint is one piece of metadata on an UNAVAILABLE status. It is a hint: whoever
-//! follows it may be sent on, and who has none tries the other endpoints that it knows.
+//! The leader's address is sent as metadata on an `UNAVAILABLE` status. It is only a hint: a client
+//! that follows it may be redirected again, and a client without a hint tries its other endpoints.
 
 use tonic::{Code, Status};
 
-/// Metadata key of the leader's endpoint, as the replica advertises it.
+/// Metadata key that holds the leader's advertised endpoint.
 pub const LEADER: &str = "steading-leader";
 
-/// Metadata key by which a replica that does not lead is known, also where it knows no leader.
+/// Metadata key that marks a response from a non-leader, even if no leader is known.
 const NOT_LEADER: &str = "steading-not-leader";
 
-/// What a replica answers that does not lead. `leader`: where the one that it follows
-/// listens, if it knows one.
+/// Builds the status that a non-leader returns. `leader` is the leader's endpoint, if known.
 pub fn not_leader(leader: Option<&str>) -> Status {
     let Some(endpoint) = leader else {
         return leaderless("the cluster has no leader at the moment; try again");
@@ -25,24 +25,25 @@ pub fn not_leader(leader: Option<&str>) -> Status {
     status
 }
 
-/// The same where nobody is known to lead, and this is why.
+/// Builds the status that a non-leader returns if no leader is known, with `why` as the message.
 pub fn leaderless(why: &str) -> Status {
     let mut status = Status::unavailable(why);
     status.metadata_mut().insert(NOT_LEADER, tonic::metadata::MetadataValue::from_static("1"));
     status
 }
 
-/// Whether a replica answered that does not lead.
+/// Whether the status came from a replica that is not the leader.
 pub fn is_not_leader(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.metadata().contains_key(NOT_LEADER)
 }
 
-/// Whether tonic tells so of a connection that broke or never came about, and of no answer.
+/// Whether tonic generated the status for a failed or broken connection, rather than receiving it
+/// from a server.
 pub fn is_broken(status: &Status) -> bool {
     std::error::Error::source(status).is_some() || status.message().contains("h2 protocol")
 }
 
-/// The endpoint that a [`not_leader`] answer names.
+/// The leader's endpoint from a [`not_leader`] status.
 pub fn leader_of(status: &Status) -> Option<&str> {
     match status.code() {
         Code::Unavailable => status.metadata().get(LEADER)?.to_str().ok(),
@@ -61,7 +62,7 @@ mod tests {
         assert_eq!(refused.code(), Code::Unavailable);
         assert_eq!(leader_of(&not_leader(None)), None);
         assert!(is_not_leader(&not_leader(None)) && !is_not_leader(&Status::unavailable("busy")));
-        // What cannot be metadata is still in the message, for people.
+        // An endpoint that is invalid as metadata appears only in the message.
         let odd = not_leader(Some("https://\n"));
         assert_eq!(leader_of(&odd), None);
     }

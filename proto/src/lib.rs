@@ -1,5 +1,5 @@
-//! What is said on the wire: generated types of our protos, and the only
-//! conversions between them, REAPI's types and the model's.
+//! The wire layer: generated gRPC types, mTLS channels and forge clients. All conversions between
+//! Steading's protobuf types, Remote Execution API (REAPI) types and model types are in this crate.
 
 pub mod channel;
 mod convert;
@@ -18,7 +18,7 @@ pub use convert::{
 pub use crowd::{Crowd, block};
 pub use reason::Reason;
 
-/// `steading.v1`: our own services.
+/// Generated code for Steading's own gRPC services, in the package `steading.v1`.
 #[allow(
     unreachable_pub,
     unused_qualifications,
@@ -30,11 +30,11 @@ pub mod v1 {
     tonic::include_proto!("steading.v1");
 }
 
-/// The Remote Execution API, as published.
+/// The upstream definitions of Bazel's Remote Execution API.
 pub use bazel_remote_apis::build::bazel::remote::execution::v2 as reapi;
-/// ByteStream, as published.
+/// The upstream definitions of Google's ByteStream API.
 pub use bazel_remote_apis::google::bytestream;
 pub use bazel_remote_apis::google::rpc as google_rpc;
 
-/// Our file descriptors, for the reflection service.
+/// The encoded file descriptors of `steading.v1`, for the gRPC reflection service.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/steading.bin"));

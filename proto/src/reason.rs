@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 /// Metadata key that holds the reason.
 const KEY: &str = "steading-reason";
 
-/// Why a coordinator refused a call.
+/// The reason why a coordinator rejected a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// This coordinator cannot serve the call, but another one can.
@@ -20,7 +20,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Creates a status with this reason and a message for people.
+    /// Creates a status with this reason and a human-readable message.
     pub fn status(self, message: impl Into<String>) -> Status {
         let (code, name) = self.on_the_wire();
         let mut status = Status::new(code, message);

@@ -1,4 +1,4 @@
-//! Chromium, driven over its DevTools protocol: JSON on two pipes.
+//! Drives a headless Chromium for web UI tests, using the DevTools protocol over a pair of pipes.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -22,14 +22,14 @@ use steading_capabilities::skip;
 
 use crate::farm::holds_in_time;
 
-/// How long it may take for an answer, and how many wait to be read.
+/// Timeout for a DevTools response.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
 const ANSWERS_MAX: usize = 16;
 
 const LOOPBACK_ALONE: &str =
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost";
 
-/// One tab.
+/// A Chromium process with a single tab.
 #[derive(Debug)]
 pub struct Browser {
     process: Child,
@@ -41,7 +41,8 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// What STEADING_CHROMIUM names, else `chromium`; none, and why, where there is none.
+    /// Starts the binary named by `STEADING_CHROMIUM`, or `chromium` by default. Reports a skipped
+    /// test and returns `None` if the binary cannot be run.
     pub fn start() -> Option<Self> {
         let program = std::env::var("STEADING_CHROMIUM").unwrap_or_else(|_| "chromium".to_owned());
         if !Command::new(&program).arg("--version").output().is_ok_and(|out| out.status.success()) {
@@ -53,7 +54,8 @@ impl Browser {
         command.args(["-c", "exec \"$0\" \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", &program]);
         command.args("--headless --remote-debugging-pipe --disable-gpu --disable-quic --no-first-run --hide-scrollbars".split(' '));
         command.args("--disable-background-networking --disable-component-update --disable-sync --disable-dev-shm-usage".split(' '));
-        // It would open a start page and ask its makers for the time, accounts and updates.
+        // Stop Chromium from opening a start page and from contacting Google for the time, accounts
+        // and updates.
         command.args(["--no-startup-window", "--no-proxy-server", LOOPBACK_ALONE]);
         command
             .args(geteuid().is_root().then_some("--no-sandbox"))
@@ -62,13 +64,13 @@ impl Browser {
         let mut process = spawn_deaf_to_addresses(command);
         let (calls, said) = process.stdin.take().zip(process.stdout.take()).expect("its pipes");
         let (tell, answers) = sync_channel(ANSWERS_MAX);
-        // It ends with the pipe.
+        // This thread exits when the pipe closes.
         std::thread::spawn(move || {
             let all = BufReader::new(said)
                 .split(0)
                 .map_while(Result::ok)
                 .filter_map(|it| serde_json::from_slice::<Value>(&it).ok());
-            // For who reads why a story failed: what was not loaded, and why.
+            // Log network errors, to help diagnose a failed test.
             let all = all.inspect(|it| {
                 let entry = &it["params"]["entry"];
                 if entry["text"].as_str().is_some_and(|it| it.contains("net::ERR_")) {
@@ -92,7 +94,8 @@ impl Browser {
         Some(it)
     }
 
-    /// Its result; null where it has none, as while a page goes.
+    /// Calls a DevTools method and returns its result. Returns null if there is no result, for
+    /// example during a navigation.
     pub fn call(&mut self, method: &str, params: Value) -> Value {
         self.last += 1;
         let mut call = json!({"id": self.last, "method": method, "params": params});
@@ -107,7 +110,8 @@ impl Browser {
         answer["result"].take()
     }
 
-    /// Of an expression in the page, also where its own scripts are off.
+    /// Evaluates a JavaScript expression in the page. Works even if the page's own scripts are
+    /// disabled.
     pub fn value(&mut self, expression: &str) -> Value {
         self.call("Runtime.evaluate", json!({"expression": expression, "returnByValue": true}))["result"]["value"].take()
     }
@@ -118,7 +122,7 @@ impl Browser {
         assert!(holds, "never {expression} at {}:\n{}", self.value(at), self.text());
     }
 
-    /// What a person can read of the page.
+    /// Returns the visible text of the page.
     pub fn text(&mut self) -> String {
         self.value("document.body.innerText").as_str().unwrap_or_default().to_owned()
     }
@@ -127,18 +131,19 @@ impl Browser {
         self.wait_until(&format!("document.body.innerText.includes({})", json!(text)));
     }
 
-    /// Waits until it is loaded.
+    /// Navigates to `url` and waits until the page has loaded.
     pub fn open(&mut self, url: &str) {
         self.call("Page.navigate", json!({"url": "about:blank"}));
         self.leave(|it| drop(it.call("Page.navigate", json!({"url": url}))));
     }
 
-    /// Clicks the link or button that says this, with the mouse, and waits for the page that comes.
+    /// Clicks the link or button that contains `text`, and waits until the next page has loaded.
     pub fn follow(&mut self, text: &str) {
         self.leave(|it| it.click(text, 0));
     }
 
-    /// `modifiers`: 8 for Shift.
+    /// Clicks the link or button that contains `text`. `modifiers` is the DevTools modifier mask,
+    /// in which 8 is Shift.
     pub fn click(&mut self, text: &str, modifiers: u32) {
         let find = format!(
             "[...document.querySelectorAll('a, button')].find(it => (it.innerText ?? it.textContent).includes({}))",
@@ -154,7 +159,7 @@ impl Browser {
         }
     }
 
-    /// `Tab`, `Enter` or a letter.
+    /// Presses a key: `Tab`, `Enter` or a letter.
     pub fn press(&mut self, key: &str) {
         let (code, text) = match key {
             "Tab" => (9, ""),
@@ -169,14 +174,15 @@ impl Browser {
         }
     }
 
-    /// Does something that leads to another page, and waits until that is loaded.
+    /// Runs the action `by`, which must trigger a navigation, and waits until the new page has
+    /// loaded.
     pub fn leave(&mut self, by: impl FnOnce(&mut Self)) {
         self.wait_until("document.readyState == 'complete' && (window.left = true)");
         by(self);
         self.wait_until("!window.left && document.readyState == 'complete'");
     }
 
-    /// `width` in pixels; `scheme`: light or dark.
+    /// Sets the viewport width in pixels and the colour scheme, `light` or `dark`.
     pub fn screen(&mut self, width: u32, scheme: &str) {
         self.call(
             "Emulation.setDeviceMetricsOverride",
@@ -188,7 +194,7 @@ impl Browser {
         );
     }
 
-    /// Role and name of all that its accessibility tree has.
+    /// Returns the role and name of every node in the page's accessibility tree.
     pub fn roles(&mut self) -> Vec<(String, String)> {
         let tree = self.call("Accessibility.getFullAXTree", json!({}));
         let nodes =
@@ -197,7 +203,7 @@ impl Browser {
         nodes.map(|it| (text(&it["role"]), text(&it["name"]))).collect()
     }
 
-    /// Writes what is on the screen, as PNG.
+    /// Saves a PNG screenshot to `file`.
     pub fn picture(&mut self, file: &Path) {
         let taken = self.call("Page.captureScreenshot", json!({}));
         let bytes =
@@ -206,9 +212,11 @@ impl Browser {
     }
 }
 
-/// Whenever an interface of the machine gets or loses an address, as with each container that starts beside it,
-/// Chromium fails the requests that wait for a connection, also on loopback (`ERR_NETWORK_CHANGED`). It has no switch
-/// for that, but goes on without the netlink socket by which it would hear of it.
+/// Spawns Chromium without access to netlink route sockets.
+///
+/// When a network interface gains or loses an address, as happens whenever a container starts,
+/// Chromium fails pending requests with `ERR_NETWORK_CHANGED`, even on loopback. No flag disables
+/// this behaviour, but without netlink Chromium cannot detect the change.
 fn spawn_deaf_to_addresses(mut command: Command) -> Child {
     let refuse = || -> Result<(), seccompiler::Error> {
         let is = |at, value: i32| {
@@ -224,9 +232,11 @@ fn spawn_deaf_to_addresses(mut command: Command) -> Child {
         )?;
         seccompiler::apply_filter(&BpfProgram::try_from(filter)?)
     };
-    // A filter stays with its thread.
+    // Spawn from a separate thread, because a seccomp filter cannot be removed from the thread that
+    // installs it.
     let start = move || {
-        // For other users it would keep Chromium's set-uid sandbox from starting.
+        // Install the filter only as root. For other users it would stop Chromium's setuid sandbox
+        // from starting.
         if geteuid().is_root() {
             refuse().unwrap_or_else(|error| eprintln!("chromium hears of addresses: {error}"));
         }

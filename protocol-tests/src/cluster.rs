@@ -1,5 +1,5 @@
-//! Several coordinators and agents, each a real process with a certificate of its own,
-//! for tests that kill, stop and replace them.
+//! A test farm of several coordinators and agents, for tests that kill, pause and replace them.
+//! Each is a real process with its own certificate.
 
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
@@ -15,62 +15,63 @@ use serde_json::Value;
 use crate::farm::{Farm, Process, wait_for};
 use crate::ports::own_address;
 
-/// Coordinators of the farm that most stories are about.
+/// Number of coordinators in most cluster tests.
 pub const COORDINATORS: usize = 3;
-/// And its agents.
+/// Number of agents in most cluster tests.
 pub const AGENTS: usize = 4;
 
-/// How many coordinators, and agents, may join in one test, wiped ones again.
+/// Maximum number of uses of each join token. A wiped node needs another use to rejoin.
 const JOINS_MAX: &str = "64";
 
-/// The thread of a coordinator that writes its log.
+/// Name of the coordinator thread that writes the Raft log.
 const REPLICA_THREAD: &str = "replica";
 
-/// What an address is printed after.
+/// Prefix of the log line in which a coordinator prints its address.
 const LISTENS: &str = "listening on https://";
 
-/// The file that names the coordinators to an admin, with a certificate beside it.
+/// Name of the admin's context file, which lists the coordinators. The admin's certificate is
+/// stored next to it.
 const CONTEXT: &str = "admin.json";
 
-/// The socket in the data directory of a coordinator of the next version, on which tests
-/// have it propose what only that version knows.
+/// Name of the socket in the data directory of a next-version coordinator. Connecting to it
+/// triggers a proposal that only that version supports.
 pub const PROBES: &str = "probes.sock";
 
 /// A farm of several coordinators.
 #[derive(Debug)]
 pub struct Cluster {
-    /// Where all coordinators have their blobs.
-    /// Of the coordinators that are started from now on.
+    /// The object store directory that the coordinators share. A change affects only coordinators
+    /// started afterwards.
     pub origin: PathBuf,
-    /// Of every coordinator that was ever started.
+    /// The address of every coordinator added so far, by coordinator number.
     places: Vec<Place>,
     coordinators: Vec<Option<Process>>,
     agents: Vec<Process>,
     agent_token: String,
     coordinator_token: String,
-    /// Makes the folder of a coordinator, before its first start.
+    /// Creates a coordinator's data directory before its first start.
     make_folder: fn(&Path),
-    /// What coordinators are started with besides.
+    /// Extra command-line arguments for coordinators.
     arguments: Vec<String>,
-    /// Last, for its folder goes only when nobody writes there any more.
+    /// Declared last, so that the processes are killed before the farm's directory is deleted.
     farm: Farm,
 }
 
-/// Where a coordinator is found: also after it was wiped, or killed.
+/// A coordinator's address, which stays the same after the coordinator is killed or wiped.
 #[derive(Debug)]
 struct Place {
     /// `https://HOST:PORT`.
     endpoint: String,
 }
 
-/// A thread that stands still for as long as the test's own thread lives.
+/// A thread of another process, stopped with ptrace until the test's thread exits.
 #[derive(Debug)]
 pub struct HungThread {
     id: Pid,
 }
 
 impl HungThread {
-    /// The thread of this name.
+    /// Stops the thread called `name` in `process`.
     fn of(process: u32, name: &str) -> Self {
         let tasks = std::fs::read_dir(format!("/proc/{process}/task")).expect("threads").flatten();
         let mut tasks = tasks.filter_map(|task| task.file_name().to_str()?.parse::<i32>().ok());
@@ -84,7 +85,8 @@ impl HungThread {
         Self { id }
     }
 
-    /// Whether it ended with its process, which is not over before that was asked.
+    /// Whether the thread has exited with its process. This call also reaps the thread, and the
+    /// process cannot finish exiting until then.
     pub fn is_over(&self) -> bool {
         let flags = WaitPidFlag::__WALL | WaitPidFlag::WNOHANG;
         matches!(
@@ -95,20 +97,20 @@ impl HungThread {
 }
 
 impl Cluster {
-    /// Starts `coordinators`, which are one group when this returns, and `agents` with
-    /// `slots` jobs each.
+    /// Starts `coordinators` coordinators, waits until they form a cluster, and starts `agents`
+    /// agents with `slots` slots each.
     pub fn start(stead: &str, coordinators: usize, agents: usize, slots: usize) -> Self {
         Self::start_in(Farm::new(stead), coordinators, agents, slots)
     }
 
-    /// The same in a folder, and perhaps a network, that are there already.
+    /// Like `start`, but uses the directory and optional network of an existing `Farm`.
     pub fn start_in(farm: Farm, coordinators: usize, agents: usize, slots: usize) -> Self {
         let mut cluster = Self::without_agents_in(farm, coordinators, |_| (), &[]);
         cluster.add_agents(agents, slots);
         cluster
     }
 
-    /// Starts agents with `slots` jobs each.
+    /// Starts `agents` agents with `slots` slots each.
     pub fn add_agents(&mut self, agents: usize, slots: usize) {
         for number in 0..agents {
             let agent = self.start_agent(&format!("a{number}"), slots, &[]);
@@ -116,17 +118,18 @@ impl Cluster {
         }
     }
 
-    /// Starts `coordinators`, which are one group when this returns.
+    /// Starts `coordinators` coordinators and waits until they form a cluster.
     pub fn without_agents(stead: &str, coordinators: usize) -> Self {
         Self::in_folders(stead, coordinators, |_| ())
     }
 
-    /// The same, with folders for the coordinators that the test makes.
+    /// Like `without_agents`, but calls `make_folder` to create each coordinator's data directory.
     pub fn in_folders(stead: &str, coordinators: usize, make_folder: fn(&Path)) -> Self {
         Self::without_agents_in(Farm::new(stead), coordinators, make_folder, &[])
     }
 
-    /// Starts `coordinators` with these arguments, too.
+    /// Like `without_agents`, but uses an existing `Farm` and passes extra `arguments` to each
+    /// coordinator.
     pub fn with_arguments(farm: Farm, coordinators: usize, arguments: &[&str]) -> Self {
         Self::without_agents_in(farm, coordinators, |_| (), arguments)
     }
@@ -147,8 +150,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts one coordinator, with nobody who may join it yet but by its tokens. It goes on
-    /// from what is in the folder `c0`.
+    /// Starts only the first coordinator and creates join tokens. The coordinator resumes from any
+    /// data in the directory `c0`.
     pub fn found(farm: Farm, origin: PathBuf) -> Self {
         Self::first_of(farm, origin, |_| (), &[])
     }
@@ -170,40 +173,43 @@ impl Cluster {
         cluster
     }
 
-    /// Makes the tokens with which agents and coordinators join from now on.
+    /// Creates new join tokens for the agents and coordinators that start later.
     pub fn make_tokens(&mut self) {
         let uses = ["--uses", JOINS_MAX, "--ttl", "1d"];
         self.agent_token = self.token(&[&["--role", "agent"], &uses[..]].concat());
         self.coordinator_token = self.token(&[&["--role", "coordinator"], &uses[..]].concat());
     }
 
-    /// The folder for what a test writes itself, and the logs.
+    /// Returns the underlying `Farm`, which holds the test's directory and logs.
     pub fn farm(&self) -> &Farm {
         &self.farm
     }
 
-    /// All coordinators, as `--coordinator` has them.
+    /// Returns all coordinator endpoints, comma-separated as `--coordinator` expects.
     pub fn endpoints(&self) -> String {
         let all = self.places.iter().map(|place| place.endpoint.as_str());
         all.collect::<Vec<_>>().join(",")
     }
 
-    /// Where a coordinator listens, once it was started.
+    /// Returns a coordinator's endpoint. The port is known only after the coordinator's first
+    /// start.
     pub fn endpoint(&self, number: usize) -> String {
         self.places[number].endpoint.clone()
     }
 
-    /// Starts one coordinator more, which joins the others; its number.
+    /// Starts an additional coordinator that joins the cluster, and returns its number.
     pub fn add_coordinator(&mut self) -> usize {
         let number = self.add_place();
         self.start_coordinator(number);
         number
     }
 
-    /// A place for one coordinator more; its number.
+    /// Allocates an address and a data directory for another coordinator without starting it.
+    /// Returns its number.
     pub fn add_place(&mut self) -> usize {
         let number = self.places.len();
-        // The address is this one's alone: nobody takes its port while it is away.
+        // Give each coordinator its own IP address, so that no other process takes its port while
+        // it is down.
         let network = self.farm.network();
         let address =
             network.map_or_else(own_address, |network| network.address(&format!("c{number}")));
@@ -213,19 +219,19 @@ impl Cluster {
         number
     }
 
-    /// The next start of this coordinator, which is not running, is at another address.
+    /// Assigns a new address to a stopped coordinator for its next start.
     pub fn change_address(&mut self, number: usize) {
         assert!(self.coordinators[number].is_none(), "it runs");
         self.places[number].endpoint = format!("https://{}:0", own_address());
     }
 
-    /// Starts a coordinator, again on the same data and address if it ran before.
+    /// Starts a coordinator. A restarted coordinator keeps its data and address.
     pub fn start_coordinator(&mut self, number: usize) {
         let program = self.farm.program().to_owned();
         self.start_coordinator_as(number, &program);
     }
 
-    /// The same with another program, of another version.
+    /// Like `start_coordinator`, but runs `program`, such as a binary of another version.
     pub fn start_coordinator_as(&mut self, number: usize, program: &Path) {
         let name = format!("c{number}");
         let before = self.farm.log(&name).matches(LISTENS).count();
@@ -239,7 +245,7 @@ impl Cluster {
         self.places[number].endpoint = format!("https://{}", said.expect("it said where"));
     }
 
-    /// Starts a coordinator that is to end by itself; what it says of that.
+    /// Starts a coordinator that is expected to exit with an error, and returns its log output.
     pub fn coordinator_fails(&mut self, number: usize, program: &Path) -> String {
         let name = format!("c{number}");
         let before = self.farm.log(&name).len();
@@ -266,7 +272,8 @@ impl Cluster {
         self.farm.spawn_as(program, &name, &args, false)
     }
 
-    /// Starts the coordinators again, one after the other, and from now on with these arguments, too.
+    /// Restarts the coordinators one at a time with new extra arguments, which also apply to later
+    /// starts.
     pub fn restart_with(&mut self, arguments: &[&str]) {
         self.arguments = arguments.iter().map(|&it| it.to_owned()).collect();
         for number in 0..self.places.len() {
@@ -276,34 +283,33 @@ impl Cluster {
         }
     }
 
-    /// Where a coordinator has its data.
+    /// Returns a coordinator's data directory.
     pub fn folder(&self, number: usize) -> PathBuf {
         self.farm.dir().join(format!("c{number}"))
     }
 
-    /// Kills a coordinator with -9.
+    /// Kills a coordinator with SIGKILL.
     pub fn kill_9(&mut self, number: usize) {
         self.coordinators[number].take().expect("it runs").kill_9();
     }
 
-    /// Asks a coordinator to stop, and waits until it has.
+    /// Sends SIGTERM to a coordinator and waits until it exits.
     pub fn terminate(&mut self, number: usize) {
         self.coordinators[number].take().expect("it runs").terminate();
     }
 
-    /// Sends a coordinator a signal.
     pub fn signal(&self, number: usize, signal: Signal) {
         self.coordinators[number].as_ref().expect("it runs").signal(signal);
     }
 
-    /// Has the thread of a coordinator that writes its log stand still, as in a write that
-    /// never ends. The other threads go on.
+    /// Stops the coordinator's Raft log thread, to simulate a disk write that never completes. The
+    /// other threads keep running.
     pub fn hang(&self, number: usize) -> HungThread {
         let process = self.coordinators[number].as_ref().expect("it runs");
         HungThread::of(process.pid(), REPLICA_THREAD)
     }
 
-    /// The most memory that a coordinator, which runs, has had so far. Bytes.
+    /// Returns the peak resident memory of a running coordinator, in bytes.
     pub fn most_memory(&self, number: usize) -> u64 {
         let process = self.coordinators[number].as_ref().expect("it runs").pid();
         let status = std::fs::read_to_string(format!("/proc/{process}/status"));
@@ -313,19 +319,18 @@ impl Cluster {
         kib.expect("its peak") << 10
     }
 
-    /// Whether a coordinator runs.
     pub fn is_running(&mut self, number: usize) -> bool {
         self.coordinators[number].as_mut().is_some_and(Process::is_running)
     }
 
-    /// The next start of this coordinator, which is not running, finds an empty disk.
+    /// Deletes the data directory of a stopped coordinator.
     pub fn wipe(&mut self, number: usize) {
         assert!(self.coordinators[number].is_none(), "it runs");
         let folder = self.folder(number);
         std::fs::remove_dir_all(folder).expect("wipe the folder");
     }
 
-    /// The number of the coordinator that leads.
+    /// Waits until there is a leader, and returns its coordinator number.
     pub fn leader(&self) -> usize {
         let mut leader = None;
         wait_for("a leader", || {
@@ -338,7 +343,7 @@ impl Cluster {
         leader.expect("waited for it")
     }
 
-    /// Waits until every coordinator that runs votes, and is up to date.
+    /// Waits until every running coordinator is a voter and has caught up with the leader.
     pub fn wait_until_whole(&self) {
         let count = self.coordinators.iter().flatten().count();
         let mut last = Value::Null;
@@ -354,7 +359,7 @@ impl Cluster {
         });
     }
 
-    /// What the group says of a coordinator that has not left.
+    /// Returns a coordinator's entry in the cluster status, or null if it is not a current member.
     pub fn member(&self, number: usize) -> Value {
         let status = self.status();
         let members = status["members"].as_array().into_iter().flatten();
@@ -364,33 +369,35 @@ impl Cluster {
         found.cloned().unwrap_or(Value::Null)
     }
 
-    /// `stead cluster status --json`; an `error` alone while nobody answers.
+    /// Returns the output of `stead cluster status --json`. The output contains only `error` if no
+    /// coordinator responds.
     pub fn status(&self) -> Value {
         let out = self.stead(&["cluster", "status", "--json"]);
         serde_json::from_str(&out).unwrap_or(Value::Null)
     }
 
-    /// Runs `stead` with these arguments as an admin of the farm; what it prints.
+    /// Runs `stead` as an admin and returns its stdout.
     pub fn stead(&self, args: &[&str]) -> String {
         String::from_utf8_lossy(&self.output(args).stdout).into_owned()
     }
 
-    /// The same, with how it ended.
+    /// Runs `stead` as an admin and returns its exit status and output.
     pub fn output(&self, args: &[&str]) -> Output {
         self.farm.stead(&[args, &["--context", CONTEXT]].concat())
     }
 
-    /// What would do the same, for a thread beside the test's.
+    /// Builds a `stead` command that runs as an admin, for use on another thread.
     pub fn command(&self, args: &[&str]) -> Command {
         self.farm.command("client", self.farm.program(), &[args, &["--context", CONTEXT]].concat())
     }
 
-    /// The same in the background; what it prints is kept if `capture`.
+    /// Starts `stead` as an admin in the background. If `capture` is set, stdout is captured
+    /// instead of logged.
     pub fn spawn(&self, name: &str, args: &[&str], capture: bool) -> Process {
         self.farm.spawn(name, &[args, &["--context", CONTEXT]].concat(), capture)
     }
 
-    /// Submits a project; the run's name, once the farm has acknowledged it.
+    /// Submits the workflow in `project` and returns the name of the run.
     pub fn submit(&self, project: &Path) -> String {
         let project = project.display().to_string();
         let out = self.output(&["submit", &project]);
@@ -400,15 +407,14 @@ impl Cluster {
         run
     }
 
-    /// `stead watch --json` in the background.
+    /// Starts `stead watch --json` in the background, and waits until it has found the run.
     pub fn watch(&self, run: &str) -> Process {
         let watch = self.spawn("watch", &["watch", run, "--json"], true);
         wait_for("the watch to know its run", || self.farm.log("watch").contains(run));
         watch
     }
 
-    /// Starts an agent, again on the same data if it ran before, with these arguments
-    /// beside the ones that every agent has.
+    /// Starts an agent with the extra arguments `more`. A restarted agent keeps its data.
     pub fn start_agent(&self, name: &str, slots: usize, more: &[&str]) -> Process {
         let (endpoints, slots) = (self.endpoints(), slots.to_string());
         let args = ["agent", "--coordinator", &endpoints, "--data-dir", name, "--name", name];
@@ -416,12 +422,12 @@ impl Cluster {
         self.farm.spawn(name, &[&args[..], &own, more].concat(), false)
     }
 
-    /// The agents that the farm was started with.
+    /// Returns the agents started with the cluster or by `add_agents`.
     pub fn agents(&mut self) -> &mut Vec<Process> {
         &mut self.agents
     }
 
-    /// A join token that somebody on the first coordinator's machine makes.
+    /// Creates a join token through the first coordinator's admin socket.
     pub fn token(&self, words: &[&str]) -> String {
         let socket = format!("unix:{}", self.farm.dir().join("c0/admin.sock").display());
         let create = [&["token", "create", "--coordinator", &socket][..], words].concat();
@@ -431,7 +437,7 @@ impl Cluster {
         token
     }
 
-    /// Writes the admin's context for the coordinators that there are.
+    /// Logs in as an admin and writes a context file that lists the current coordinators.
     pub fn log_in(&self) {
         let token = self.token(&["--role", "admin", "--name", "root"]);
         let endpoints = self.endpoints();
@@ -440,8 +446,8 @@ impl Cluster {
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     }
 
-    /// What a coordinator of the next version is answered when it proposes what this one
-    /// does not know.
+    /// Makes a next-version coordinator propose a change that the current version does not support,
+    /// and returns the result as text.
     pub fn probe(&self, number: usize) -> String {
         let path = self.folder(number).join(PROBES);
         let caller = UnixStream::connect(&path);
@@ -451,7 +457,7 @@ impl Cluster {
         text
     }
 
-    /// What the coordinators and agents said, the ends of it.
+    /// Returns the last lines of the coordinator, agent and watch logs.
     pub fn logs(&self) -> String {
         let names = (0..self.places.len()).map(|number| format!("c{number}"));
         let names = names.chain((0..self.agents.len()).map(|number| format!("a{number}")));

@@ -1,4 +1,5 @@
-//! A farm of real processes on a Unix socket, for tests that kill them.
+//! A test farm of real processes that communicate over a Unix socket, and helpers for killing
+//! processes and waiting for conditions.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,32 +12,33 @@ use nix::unistd::Pid;
 
 use crate::netns::Network;
 
-/// Longest wait for any condition. Far beyond what is expected, for the machine may be busy.
+/// Timeout for any condition. Generous, because the machine may be under heavy load.
 const WAIT_MAX: Duration = Duration::from_secs(90);
-/// Between two looks at a condition that has no event to wait for: least and most.
+/// Minimum interval between polls of a condition.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
 const LOOK_PERIOD_MAX: Duration = Duration::from_millis(250);
 
-/// Of each log, where a story fails.
+/// Number of lines printed from the end of each log when a test fails.
 const FAILED_LINES_MAX: usize = 20;
 
-/// For how long a machine has to be idle, and how long that is waited for.
+/// How long the CPUs must be mostly idle before the machine counts as idle.
 const IDLE_FOR: Duration = Duration::from_millis(500);
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-/// What processes in a network log: also who leads, and whom agents speak to.
+/// Log filter for processes in network namespaces. It adds leader changes and agent connections to
+/// the log.
 const LOG_IN_NETWORK: &str = "warn,steading_coordinator::effects=info,steading_agent::cluster=info,steading_agent::session=info";
 
-/// Where the processes' data and sockets are.
+/// A temporary directory for the data, sockets and logs of a test's processes.
 #[derive(Debug)]
 pub struct Farm {
     stead: PathBuf,
     dir: tempfile::TempDir,
-    /// Where each process has a place of its own.
+    /// If set, each process runs in its own namespace of this network.
     network: Option<Network>,
 }
 
-/// A child that is killed with -9 when dropped.
+/// A child process that is killed with SIGKILL when dropped.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -44,10 +46,11 @@ pub struct Process {
 }
 
 impl Farm {
-    /// A farm whose program is `stead`, with nothing running yet.
+    /// Creates a farm that uses the binary `stead`. No processes are started.
     pub fn new(stead: &str) -> Self {
-        // A Unix socket's path is short, so not below the target folder. Jobs run under a user
-        // of their own where the agent is root, with a /tmp of their own, and write here.
+        // The directory cannot be under `target/`, because Unix socket paths are limited in length.
+        // If the agent runs as root, jobs run as another user with a private `/tmp`, and they must
+        // still be able to write here.
         let above = match nix::unistd::geteuid().is_root() {
             true => PathBuf::from("/var/lib"),
             false => std::env::temp_dir(),
@@ -59,24 +62,25 @@ impl Farm {
         Self { stead: stead.into(), dir, network: None }
     }
 
-    /// The same, with every process at a place of its name, and all that asks at `client`.
+    /// Like `new`, but runs each process in a network namespace with the process's name. CLI
+    /// commands run in the namespace `client`.
     pub fn in_network(stead: &str, network: Network) -> Self {
         let mut farm = Self::new(stead);
         farm.network = Some(network);
         farm
     }
 
-    /// The network that the processes are in.
+    /// Returns the test network, if the farm has one.
     pub fn network(&self) -> Option<&Network> {
         self.network.as_ref()
     }
 
-    /// The folder for what a test writes itself.
+    /// Returns the farm's temporary directory, in which tests may create files.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// An empty file that every job can write to, whomever it runs as.
+    /// Creates an empty file that jobs can write to regardless of their user.
     pub fn shared_file(&self, name: &str) {
         let path = self.dir().join(name);
         File::options().create(true).append(true).open(&path).expect("make a file");
@@ -84,7 +88,7 @@ impl Farm {
         std::fs::set_permissions(&path, open).expect("open the file to jobs");
     }
 
-    /// The program under test.
+    /// Returns the path of the `stead` binary under test.
     pub fn program(&self) -> &Path {
         &self.stead
     }
@@ -94,7 +98,7 @@ impl Farm {
         format!("unix:{}", self.dir().join("s").display())
     }
 
-    /// Starts the coordinator, again on the same data if it ran before.
+    /// Starts the coordinator and waits until it listens. A restarted coordinator keeps its data.
     pub fn coordinator(&self) -> Process {
         let listen = self.endpoint();
         let process = self.start(
@@ -108,7 +112,7 @@ impl Farm {
         process
     }
 
-    /// Starts an agent of this name, again on the same data if it ran before.
+    /// Starts the agent `name`. A restarted agent keeps its data.
     pub fn agent(&self, name: &str) -> Process {
         let endpoint = self.endpoint();
         self.start(
@@ -127,7 +131,7 @@ impl Farm {
         )
     }
 
-    /// A project folder with this pipeline and these files.
+    /// Creates a project directory with the given workflow and files.
     pub fn project(&self, name: &str, pipeline: &str, files: &[(&str, &str)]) -> PathBuf {
         let dir = self.dir().join(name);
         let pipelines = dir.join(".steading/pipelines");
@@ -141,7 +145,7 @@ impl Farm {
         dir
     }
 
-    /// `stead submit --wait --json` in the background.
+    /// Starts `stead submit --wait --json` in the background.
     pub fn submit(&self, project: &Path) -> Process {
         let endpoint = self.endpoint();
         let project = project.display().to_string();
@@ -152,17 +156,17 @@ impl Farm {
         )
     }
 
-    /// Runs `stead` with these arguments to its end.
+    /// Runs `stead` with `args` and waits for it to exit.
     pub fn stead(&self, args: &[&str]) -> Output {
         self.command("client", &self.stead, args).output().expect("stead runs")
     }
 
-    /// What the process of this name printed, all its starts together.
+    /// Returns the log of process `name`, including the output of earlier starts.
     pub fn log(&self, name: &str) -> String {
         std::fs::read_to_string(self.dir().join(format!("{name}.log"))).unwrap_or_default()
     }
 
-    /// Its last lines, under its name.
+    /// Returns the last lines of the log of process `name`, under a heading.
     pub(crate) fn end_of_log(&self, name: &str) -> String {
         let log = self.log(name);
         let lines = Vec::from_iter(log.lines());
@@ -174,18 +178,18 @@ impl Farm {
         self.spawn(name, args, false)
     }
 
-    /// Starts `stead` with these arguments; what it prints is kept for
-    /// [`Process::finish`] if `capture`, and else goes to the log of its name.
+    /// Starts `stead` in the background. If `capture` is set, stdout is kept for
+    /// [`Process::finish`]. All other output goes to the log called `name`.
     pub fn spawn(&self, name: &str, args: &[&str], capture: bool) -> Process {
         self.spawn_as(&self.stead, name, args, capture)
     }
 
-    /// The same with another program.
+    /// Like `spawn`, but runs `program` instead of `stead`.
     pub fn spawn_as(&self, program: &Path, name: &str, args: &[&str], capture: bool) -> Process {
         self.start_command(name, self.command(name, program, args), capture)
     }
 
-    /// The same with any command.
+    /// Like `spawn`, but runs an arbitrary command.
     pub fn start_command(&self, name: &str, mut command: Command, capture: bool) -> Process {
         let log = File::options()
             .create(true)
@@ -202,7 +206,8 @@ impl Farm {
         Process { child, name: name.into() }
     }
 
-    /// What would start this program with these arguments, as the process of this name.
+    /// Builds a command that runs `program` in the farm's directory, and in the network namespace
+    /// `name` if the farm has a network.
     pub fn command(&self, name: &str, program: &Path, args: &[&str]) -> Command {
         let mut command = match &self.network {
             None => Command::new(program),
@@ -223,7 +228,8 @@ impl Farm {
 }
 
 impl Drop for Farm {
-    /// The logs go with the folder, and a story that fails once in a hundred times has to tell why then.
+    /// Prints the end of each log if the test failed. The logs are deleted with the directory, and
+    /// a rare failure must be diagnosable from the test's output.
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
@@ -238,36 +244,33 @@ impl Drop for Farm {
 }
 
 impl Process {
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Sends it a signal.
     pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.child.id()).expect("a process id");
         kill(Pid::from_raw(pid), signal).unwrap_or_else(|error| panic!("{}: {error}", self.name));
     }
 
-    /// Asks it to stop, and waits until it has.
+    /// Sends SIGTERM and asserts that the process exits successfully.
     pub fn terminate(mut self) {
         self.signal(Signal::SIGTERM);
         let status = self.child.wait().expect("reap");
         assert!(status.success(), "{} did not stop well: {status}", self.name);
     }
 
-    /// Whether it still runs.
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("look at a child").is_none()
     }
 
-    /// Kills it with -9 and waits until it is gone.
+    /// Kills the process with SIGKILL and waits until it exits.
     pub fn kill_9(mut self) {
         self.child.kill().expect("kill");
         self.child.wait().expect("reap");
     }
 
-    /// Waits for its end: exit code and what it printed.
+    /// Waits for the process to exit, and returns its exit code and captured stdout.
     pub fn finish(mut self) -> (Option<i32>, String) {
         use std::io::Read as _;
         let mut text = String::new();
@@ -287,19 +290,19 @@ impl Drop for Process {
     }
 }
 
-/// Prints a time, and holds it to its budget where `STEADING_BUDGETS` is set. That is for a story that runs
-/// alone: beside others the time is theirs.
+/// Prints a duration, and asserts that it is within the budget if `STEADING_BUDGETS` is set. Set
+/// that variable only when a test runs alone, because concurrent tests distort timings.
 pub fn within_budget(what: &str, ms: u64, budget_ms: u64) {
     println!("{what}: {ms} ms, of {budget_ms}");
     assert!(ms <= budget_ms || std::env::var_os("STEADING_BUDGETS").is_none(), "{what}");
 }
 
-/// Waits until `condition` holds, and fails the test where it never does.
+/// Polls until `condition` is true. Panics after `WAIT_MAX`.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(holds_in_time(&mut condition), "waited {WAIT_MAX:?} for {what}");
 }
 
-/// Waits until `condition` holds; whether it does, in the time that any may take.
+/// Polls until `condition` is true. Returns false after `WAIT_MAX`.
 pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
     let begun = Instant::now();
     loop {
@@ -310,14 +313,16 @@ pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
         if begun.elapsed() >= WAIT_MAX {
             return false;
         }
-        // A look that starts a program takes the processor from what is waited for. No wait gets longer by more than an eighth.
+        // Poll expensive conditions less often, because they compete for CPU with the processes
+        // under test. Above the minimum interval, the pause is at most an eighth of the time waited
+        // so far.
         let pause = (4 * look.elapsed()).min(begun.elapsed() / 8);
         std::thread::park_timeout(pause.clamp(LOOK_PERIOD, LOOK_PERIOD_MAX));
     }
 }
 
-/// For who measures: waits until the machine has had next to nothing to do for a moment, as it has before a
-/// person's click. A browser is busy for a while after each page.
+/// Waits until the CPUs are at least 90% idle, as they usually are before a user clicks. Call this
+/// before a timing measurement, because a browser stays busy for a while after loading a page.
 pub fn wait_until_idle() {
     let ticks = || {
         let stat = std::fs::read_to_string("/proc/stat").expect("read /proc/stat");
@@ -337,7 +342,7 @@ pub fn wait_until_idle() {
     }
 }
 
-/// Waits until the file holds this many lines, and returns them.
+/// Waits until the file has at least `count` complete lines, and returns all of them.
 pub fn wait_for_lines(path: &Path, count: usize) -> Vec<String> {
     let mut lines = Vec::new();
     wait_for(&format!("{count} lines in {}", path.display()), || {
@@ -351,9 +356,10 @@ pub fn wait_for_lines(path: &Path, count: usize) -> Vec<String> {
     lines
 }
 
-/// The state letter of a process in `/proc`, none where it is gone.
+/// Returns a process's state letter from `/proc`, or `None` if the process does not exist.
 pub fn process_state(pid: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may hold anything, so look behind its end.
+    // The process name in parentheses may contain any character, so split at the last closing
+    // parenthesis.
     stat.rsplit_once(") ")?.1.chars().next()
 }

@@ -1,5 +1,7 @@
-//! Looks for a value in all that a data folder holds, decoded: names and content of files,
-//! what is compressed in them, entries of the log, and rows of the image.
+//! Searches a data directory for a leaked value, such as a secret.
+//!
+//! The search covers file names, file contents, zstd-compressed data, Raft log entries and the rows
+//! of the sled checkpoint.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -16,14 +18,15 @@ use steading_coordinator::replica::vfs::RealFs;
 use steading_coordinator::replica::wal::{FRAME_BYTES, LogId, Record, Wal, WalOptions};
 use steading_model::DigestFunction;
 
-/// How what zstd compressed begins.
+/// The magic number that starts a zstd frame.
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// Lines of a value that are no longer than this are not looked for, bytes: anything has them.
+/// Lines of a value with at most this many bytes are not searched for, because they would match by
+/// chance.
 const LINE_BYTES_MAX_FREE: usize = 5;
 
-/// Where below `data` this value is, or a line of it, in any spelling. Whoever uses the folder
-/// must have ended.
+/// Lists the places under `data` that contain any line of `value`, as plain text or in a common
+/// encoding. All processes that use the directory must have exited.
 pub fn found(data: &Path, value: &str) -> Vec<String> {
     let spellings = spellings(value);
     let search = AhoCorasick::new(spellings.iter().map(|(_, bytes)| bytes)).expect("they are few");
@@ -52,7 +55,8 @@ fn spellings(value: &str) -> Vec<(&'static str, Vec<u8>)> {
             ("hex", coded(&|byte| format!("{byte:02x}")).into_bytes()),
             ("HEX", coded(&|byte| format!("{byte:02X}")).into_bytes()),
         ]);
-        // Within a longer text, at each offset; without the digits that its neighbours share.
+        // Cover all three base64 alignments within a longer text, omitting the characters that
+        // depend on neighbouring bytes.
         for (before, skip) in [(0, 0), (1, 2), (2, 3)] {
             let text = [&vec![0; before], line.as_bytes()].concat();
             let digits = STANDARD_NO_PAD.encode(&text);
@@ -61,13 +65,13 @@ fn spellings(value: &str) -> Vec<(&'static str, Vec<u8>)> {
             all.push(("base64url", digits.replace('+', "-").replace('/', "_").into_bytes()));
         }
     }
-    // The first name for what is spelt the same.
+    // If several encodings give the same bytes, keep only the first.
     let mut seen = BTreeSet::new();
     all.retain(|(_, spelling)| seen.insert(spelling.clone()));
     all
 }
 
-/// All bytes below a folder, with a name for where they are.
+/// Returns all searchable content under `data`, each part with a description of its location.
 fn everything(data: &Path) -> Vec<(String, Vec<u8>)> {
     let mut all = Vec::new();
     let mut folders = vec![data.to_owned()];
@@ -96,20 +100,19 @@ fn everything(data: &Path) -> Vec<(String, Vec<u8>)> {
     all
 }
 
-/// What all of a file's compressed parts hold, one behind the other: a value may begin in one
-/// and end in the next.
+/// Decompresses and concatenates all zstd frames in `bytes`, because a value may span two frames.
 fn unpacked(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     for begins in AhoCorasick::new([ZSTD]).expect("it is short").find_iter(bytes) {
         let decoder = zstd::stream::read::Decoder::new(&bytes[begins.start()..]);
         let mut decoder = decoder.expect("a decoder").single_frame();
-        // What only looks like it ends soon.
+        // Ignore errors, because the magic number may also occur by chance.
         let _ = std::io::copy(&mut decoder, &mut out);
     }
     out
 }
 
-/// What a replica's log holds.
+/// Returns the concatenated entries of a replica's Raft log.
 fn log(replica: &Path) -> Vec<u8> {
     let copy = copy_of(&replica.join("wal"));
     let identity = std::fs::read(replica.join("node.json")).expect("the replica's identity");
@@ -132,7 +135,7 @@ fn log(replica: &Path) -> Vec<u8> {
     entries.flatten().collect()
 }
 
-/// What an image's rows hold, one behind the other.
+/// Returns the concatenated keys and values of a sled checkpoint.
 fn rows(image: &Path) -> Vec<u8> {
     let mut all = Vec::new();
     if image.exists() {
@@ -143,7 +146,8 @@ fn rows(image: &Path) -> Vec<u8> {
     all
 }
 
-/// To be read by who also writes.
+/// Copies a directory to a temporary location, because opening a log or a sled database modifies
+/// its files.
 fn copy_of(folder: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().expect("make a folder");
     let mut folders = vec![PathBuf::new()];

@@ -1,4 +1,4 @@
-//! A real Gitea on loopback.
+//! Runs a real Gitea server on a loopback address for forge tests.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -10,10 +10,11 @@ use tokio::runtime::Runtime;
 use crate::farm::wait_for;
 use crate::ports::{kept_port, own_address};
 
-/// Of all its users.
+/// The password of every Gitea test user.
 pub const PASSWORD: &str = "pass12345";
 
-/// With its admin `boss`, whose token is in the file `token`, and the private repository `boss/web`.
+/// A Gitea server with the admin user `boss` and the private repository `boss/web`. The admin's API
+/// token is also written to the file `token`.
 #[derive(Debug)]
 pub struct Gitea {
     pub url: String,
@@ -25,15 +26,16 @@ pub struct Gitea {
 }
 
 impl Gitea {
-    /// In a folder below `dir`.
+    /// Sets up and starts Gitea in a subdirectory of `dir`.
     pub fn start(program: &Path, dir: &Path) -> Self {
         steading_proto::tls::install_crypto_provider();
         let (own, address) = (dir.join("gitea"), own_address());
         let port = kept_port(address).port();
         let url = format!("http://{address}:{port}");
         std::fs::create_dir_all(own.join("custom/conf")).expect("make its folder");
-        // Queues in memory are quick, but on a busy machine one can take an item for queued that is not, and refuse it from then on.
-        // So those are others in which runs, pull requests and repositories would stick.
+        // In-memory queues are fast, but under load they can wrongly treat an item as already
+        // queued and reject it from then on. Use other queue types where that would block runs,
+        // pull requests or repositories.
         let settings = format!(
             "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n[server]\nHTTP_ADDR = {address}\nHTTP_PORT = {port}\nROOT_URL = {url}/\n\
              DISABLE_SSH = true\n[database]\nDB_TYPE = sqlite3\nSQLITE_TIMEOUT = 20000\n[security]\nINSTALL_LOCK = true\n\
@@ -63,13 +65,14 @@ impl Gitea {
         it
     }
 
-    /// Answers the user's token.
+    /// Creates a user and returns the user's API token. `more` is appended to the command's
+    /// arguments.
     pub fn add_user(&self, name: &str, more: &str) -> String {
         self.run(&format!("admin user create --username {name} --password {PASSWORD} --email {name}@example.com --must-change-password=false{more}"));
         self.run(&format!("admin user generate-access-token -u {name} --scopes all --raw"))
     }
 
-    /// Starts it, and waits until it answers.
+    /// Starts the server and waits until it responds.
     pub fn serve(&mut self) {
         self.process = Some(self.command("web").spawn().expect("start Gitea"));
         wait_for("Gitea", || self.ask("version", None).is_some());
@@ -82,7 +85,8 @@ impl Gitea {
         }
     }
 
-    /// As `boss`: GET, or POST with a body. None unless it went well.
+    /// Calls the API as `boss`, with POST if there is a body and with GET otherwise. Returns `None`
+    /// if the request fails.
     pub fn ask(&self, path: &str, body: Option<Value>) -> Option<String> {
         self.ask_as(
             &self.token,
@@ -93,9 +97,11 @@ impl Gitea {
         .ok()
     }
 
+    /// Calls the API with `token` and returns the response body.
+    ///
     /// # Errors
     ///
-    /// What it said instead.
+    /// Returns the error message if the request fails.
     pub fn ask_as(
         &self,
         token: &str,
@@ -113,7 +119,7 @@ impl Gitea {
         Ok(String::from_utf8_lossy(&answer.body).into_owned())
     }
 
-    /// Its last line.
+    /// Runs a Gitea subcommand and returns the last line of its output.
     pub fn run(&self, words: &str) -> String {
         let out = self.command(words).output().expect("run Gitea");
         assert!(out.status.success(), "{out:?}");

@@ -1,5 +1,5 @@
-//! Jobs for a farm of real processes: some that run for as long as a test wants, and short
-//! ones that say when they start.
+//! Workloads for cluster tests: long jobs that run until the test ends them, and short jobs that
+//! record their start time.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,9 +13,11 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::farm::{Process, holds_in_time, process_state, wait_for, wait_for_lines};
 
-/// As many jobs as legs. Each says once that it started, and then again and again that it
-/// is alive, until `go` is there, or it alone is told to end. (It waits in a `read` that gets
-/// nothing, for hundreds that start a `sleep` each would be the load.)
+/// Workflow with a matrix of long-running jobs.
+///
+/// Each job records its start, then writes heartbeats until the file `go` or its own end file
+/// exists. It pauses with `read -t`, because hundreds of jobs spawning `sleep` would overload the
+/// machine.
 const LONG: &str = r#"on: push
 jobs:
   long:
@@ -34,7 +36,8 @@ jobs:
           echo "the end of ${{ matrix.leg }}"
 "#;
 
-/// Says of which run it is, and when it started, seconds since the epoch.
+/// Workflow with one job that records its run's name and its start time, in seconds since the Unix
+/// epoch.
 const SHORT: &str = r#"on: push
 jobs:
   short:
@@ -43,17 +46,19 @@ jobs:
       - run: echo "run-$GITHUB_RUN_ID $EPOCHREALTIME" >> "DIR/short"
 "#;
 
-/// A number that whoever runs the tests may set, for stories larger than they are by default.
+/// Reads a number from an environment variable, or returns `default`. Lets developers run tests at
+/// a larger scale.
 pub fn number(variable: &str, default: usize) -> usize {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Jobs that run all the time: `STEADING_JOBS`, if that is set.
+/// Returns the number of long-running jobs: `STEADING_JOBS` if set, otherwise `default`.
 pub fn running_jobs(default: usize) -> usize {
     number("STEADING_JOBS", default)
 }
 
-/// Jobs that run until the test has seen enough, and the watch that follows them.
+/// A run of jobs that keep running until the test ends them, and the `stead watch` process that
+/// follows the run.
 #[derive(Debug)]
 pub struct LongJobs {
     dir: PathBuf,
@@ -62,7 +67,7 @@ pub struct LongJobs {
     watch: Process,
 }
 
-/// The process of a job that is one of [`LongJobs`].
+/// One process of a job in [`LongJobs`].
 #[derive(Clone, Debug)]
 pub struct LongJob {
     pub leg: String,
@@ -71,7 +76,7 @@ pub struct LongJob {
 }
 
 impl LongJobs {
-    /// Submits them; all run when this returns.
+    /// Submits `count` jobs and waits until all of them are running.
     pub fn start(farm: &Cluster, count: usize) -> Self {
         let dir = farm.farm().dir().to_owned();
         ["started", "alive"].iter().for_each(|file| farm.farm().shared_file(file));
@@ -83,24 +88,25 @@ impl LongJobs {
         jobs
     }
 
-    /// How many there are.
+    /// Returns the number of jobs.
     pub const fn count(&self) -> usize {
         self.count
     }
 
-    /// Waits until jobs have started so many times in all.
+    /// Waits until `times` job starts, including restarts, have been recorded, and returns their
+    /// processes.
     pub fn started(&self, times: usize) -> Vec<LongJob> {
         let lines = wait_for_lines(&self.dir.join("started"), times);
         lines.iter().map(|line| LongJob::read(line)).collect()
     }
 
-    /// How many times jobs have started so far.
+    /// Returns the number of job starts so far, including restarts.
     pub fn starts(&self) -> usize {
         let text = std::fs::read_to_string(self.dir.join("started"));
         text.map_or(0, |text| text.matches('\n').count())
     }
 
-    /// The agent that has most jobs, and these.
+    /// Returns the agent with the most jobs, and its jobs.
     pub fn fullest(&self) -> (String, Vec<LongJob>) {
         let mut agents: BTreeMap<String, Vec<LongJob>> = BTreeMap::new();
         for job in self.started(self.count) {
@@ -112,34 +118,35 @@ impl LongJobs {
         (agent, jobs)
     }
 
-    /// Lets one job end at this agent.
+    /// Ends one job's process on its agent, and waits until the process exits.
     pub fn end_one(&self, job: &LongJob) {
         let end = self.dir.join(format!("end-{}-{}", job.leg, job.agent));
         std::fs::write(end, "").expect("let a job end");
         wait_for("a job to end", || job.is_gone());
     }
 
-    /// Waits until it is recorded that the job's first result came too late.
+    /// Waits until the coordinator has recorded a stale result for `job`.
     pub fn wait_until_stale(&self, farm: &Cluster, job: &LongJob) {
         let name = format!("long ({})", job.leg);
         wait_for(&format!("a stale result of {name}"), || {
             let text = farm.stead(&["explain", &self.run, "--json"]);
             let jobs = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
             let mut jobs = jobs.filter(|explained| explained["name"] == name.as_str());
-            // An agent that misses the answer says it again.
+            // The count may exceed one, because an agent resends its report if the response is
+            // lost.
             jobs.any(|explained| explained["stale_results"].as_u64().is_some_and(|it| it > 0))
         });
     }
 
-    /// Lets them end: the watch must have followed them all the time, and each must have
-    /// started once.
+    /// Ends all jobs. Asserts that the watch was never interrupted and that each job started
+    /// exactly once.
     pub fn finish(self, farm: &Cluster) {
         let starts = self.count;
         self.finish_after(farm, starts);
     }
 
-    /// The same where jobs started so many times in all: no two processes of one job may
-    /// have run at a time.
+    /// Like `finish`, but expects `starts` job starts in total. Also asserts that no two processes
+    /// of the same job overlapped.
     pub fn finish_after(mut self, farm: &Cluster, starts: usize) {
         assert!(self.watch.is_running(), "the watch ended before its run\n{}", farm.logs());
         std::fs::write(self.dir.join("go"), "").expect("let the jobs end");
@@ -164,18 +171,18 @@ impl LongJob {
         Self { leg: words[0].to_owned(), agent: words[1].to_owned(), pid }
     }
 
-    /// Whether it is stopped.
+    /// Whether the process is stopped by a signal.
     pub fn is_frozen(&self) -> bool {
         process_state(self.pid) == Some('T')
     }
 
-    /// Whether it ended, reaped or not.
+    /// Whether the process has exited, even if it has not been reaped yet.
     pub fn is_gone(&self) -> bool {
         matches!(process_state(self.pid), None | Some('Z' | 'X'))
     }
 }
 
-/// By leg, the times at which each of its processes was first and last seen alive.
+/// Returns the first and last heartbeat time of each process, grouped by matrix value.
 fn lives(dir: &Path) -> BTreeMap<String, Vec<(f64, f64)>> {
     let text = std::fs::read_to_string(dir.join("alive")).expect("signs of life");
     let mut lives: BTreeMap<(&str, &str), (f64, f64)> = BTreeMap::new();
@@ -193,7 +200,7 @@ fn lives(dir: &Path) -> BTreeMap<String, Vec<(f64, f64)>> {
     legs
 }
 
-/// A project with one short job, for agents with this label.
+/// Creates a project with one short job that runs on agents with the label `runs_on`.
 pub fn short_project(farm: &Cluster, runs_on: &str) -> PathBuf {
     farm.farm().shared_file("short");
     project(farm, &format!("short-{runs_on}"), &SHORT.replace("RUNS_ON", runs_on))
@@ -204,7 +211,7 @@ pub fn submit_short(farm: &Cluster, runs_on: &str) -> String {
     farm.submit(&short_project(farm, runs_on))
 }
 
-/// Waits until the short job of this run has started, and returns when that was.
+/// Waits until the short job of `run` has started, and returns its start time.
 pub fn short_started(farm: &Cluster, run: &str) -> SystemTime {
     let mut at = None;
     wait_for(&format!("the job of {run}"), || {
@@ -214,38 +221,38 @@ pub fn short_started(farm: &Cluster, run: &str) -> SystemTime {
     at.expect("waited for it")
 }
 
-/// Submits a short job now, and waits until it has started: the time from `since` until then.
+/// Submits a short job, waits until it starts, and returns the time from `since` to its start.
 pub fn next_short(farm: &Cluster, since: SystemTime) -> Duration {
     let run = submit_short(farm, "ubuntu-latest");
     short_started(farm, &run).duration_since(since).unwrap_or_default()
 }
 
-/// A client that submits a run of one short job, waits for the answer, and submits the next.
+/// A background client that submits short jobs one after another, waiting for each acknowledgement.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<Submitted>>,
 }
 
-/// What became of one submission.
+/// The duration and result of one submission.
 #[derive(Debug)]
 struct Submitted {
     took: Duration,
-    /// The run, or what was said instead.
+    /// The name of the run, or the error output.
     answer: Result<String, String>,
 }
 
-/// What was submitted, and acknowledged.
+/// The results of a finished `Load`.
 #[derive(Debug)]
 pub struct Done {
-    /// When the job of each run started.
+    /// Start times of the jobs of all acknowledged runs, in ascending order.
     pub starts: Vec<SystemTime>,
-    /// What was said to submissions that were refused.
+    /// The error output of each failed submission.
     pub refused: Vec<String>,
 }
 
 impl Load {
-    /// Begins.
+    /// Starts submitting jobs, and waits until one has started.
     pub fn start(farm: &Cluster) -> Self {
         let project = short_project(farm, "ubuntu-latest").display().to_string();
         let mut submit = farm.command(&["submit", &project]);
@@ -270,13 +277,14 @@ impl Load {
         load
     }
 
-    /// Waits until so many short jobs more have started.
+    /// Waits until `more` additional short jobs have started.
     pub fn wait_for(&self, farm: &Cluster, more: usize) {
         let before = started(farm).len();
         wait_for(&format!("{more} short jobs"), || started(farm).len() >= before + more);
     }
 
-    /// Ends it. Every run that was acknowledged must have succeeded, its job started once.
+    /// Stops submitting. Asserts that every acknowledged run succeeded and that its job started
+    /// exactly once.
     pub fn finish(self, farm: &Cluster) -> Done {
         self.stop.store(true, Ordering::Relaxed);
         let all = self.thread.join().expect("the client");
@@ -302,7 +310,7 @@ impl Load {
     }
 }
 
-/// Waits until all these runs have ended well.
+/// Waits until all of `runs` have succeeded.
 pub fn wait_for_success(farm: &Cluster, runs: &[String]) {
     let mut states = BTreeMap::new();
     let all = holds_in_time(|| {
@@ -312,7 +320,7 @@ pub fn wait_for_success(farm: &Cluster, runs: &[String]) {
     assert!(all, "of {runs:?} there is {states:?}\n{}", farm.logs());
 }
 
-/// How each run stands, by its name.
+/// Returns the state of each run, by run name.
 pub fn run_states(farm: &Cluster) -> BTreeMap<String, String> {
     let text = farm.stead(&["runs", "--json", "-n", "1000"]);
     let runs = text.lines().filter_map(|line| {
@@ -322,7 +330,7 @@ pub fn run_states(farm: &Cluster) -> BTreeMap<String, String> {
     runs.collect()
 }
 
-/// The runs of the short jobs that started, and when.
+/// Returns the run name and start time of each short job that has started.
 fn started(farm: &Cluster) -> Vec<(String, SystemTime)> {
     let text = std::fs::read_to_string(farm.farm().dir().join("short")).unwrap_or_default();
     let whole = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));

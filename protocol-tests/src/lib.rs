@@ -1,5 +1,5 @@
-//! Conformance, cluster, crash and simulation tests: what needs more than one
-//! crate. Nothing imports this.
+//! Helpers for the conformance, cluster, crash and simulation tests, which span several crates. No
+//! production crate depends on this crate.
 
 pub mod browser;
 pub mod cluster;

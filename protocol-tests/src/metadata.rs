@@ -1,15 +1,16 @@
-//! A small server that answers as GCE's metadata server does: entries with tags, and
-//! `wait_for_change`, which holds an answer back until the entry is another one.
+//! A mock of the GCE metadata server, for spot preemption tests.
+//!
+//! It supports ETags and `wait_for_change` requests, which block until the value changes.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
-/// Longest request, bytes.
+/// Maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// One machine's server. Dropping it ends every answer that is held back.
+/// The mock metadata server of one machine. Dropping it releases all blocked requests.
 #[derive(Debug)]
 pub struct Metadata {
     address: SocketAddr,
@@ -26,13 +27,13 @@ struct Shared {
 #[derive(Clone, Copy, Debug, Default)]
 struct Said {
     preempted: bool,
-    /// Somebody waits for the machine's end.
+    /// Whether a client has started waiting for a preemption notice.
     asked: bool,
     stopped: bool,
 }
 
 impl Metadata {
-    /// Starts the server of a spot machine that nobody takes away yet.
+    /// Starts a server for a spot machine that has not been preempted yet.
     pub fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listen on loopback");
         let address = listener.local_addr().expect("a listener has an address");
@@ -54,17 +55,17 @@ impl Metadata {
         Self { address, shared, serving: Some(serving) }
     }
 
-    /// `HOST:PORT`, as GCE_METADATA_HOST has it.
+    /// Returns the address as `HOST:PORT`, the format of `GCE_METADATA_HOST`.
     pub fn host(&self) -> String {
         self.address.to_string()
     }
 
-    /// Whether somebody waits to be told of the machine's end.
+    /// Whether a client has started waiting for a preemption notice.
     pub fn is_asked(&self) -> bool {
         self.shared.said().asked
     }
 
-    /// The machine is taken away.
+    /// Marks the machine as preempted and wakes the waiting clients.
     pub fn preempt(&self) {
         self.shared.change(|said| said.preempted = true);
     }
@@ -73,7 +74,7 @@ impl Metadata {
 impl Drop for Metadata {
     fn drop(&mut self) {
         self.shared.change(|said| said.stopped = true);
-        // Wakes the listener.
+        // Connect once to unblock the accept loop.
         let _ = TcpStream::connect(self.address);
         if let Some(serving) = self.serving.take() {
             let _ = serving.join();
@@ -91,7 +92,7 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Answers one request. An agent that is gone is no error.
+    /// Serves one request. I/O errors are ignored, because the agent may have exited.
     fn answer(&self, mut stream: TcpStream) {
         let mut request = Vec::new();
         let mut bytes = [0; 1024];
@@ -134,7 +135,8 @@ impl Shared {
         self.said().preempted
     }
 
-    /// Where the one who asks has the present value: until it is another one.
+    /// Blocks until `over` returns true, if `query` contains the ETag parameter `known`. Otherwise
+    /// returns immediately.
     fn hold_while(&self, query: &str, known: &str, over: impl Fn(&Said) -> bool) {
         if !query.contains(known) {
             return;

@@ -1,13 +1,12 @@
-//! A network of namespaces, so that processes of one machine can lose each other.
+//! A virtual network of Linux namespaces, for testing partitions between processes on one machine.
 //!
-//! Every place has a namespace with one address, and one link to a router, which has a
-//! namespace of its own. Links stay up: what is cut is dropped by the router without a
-//! word, in one direction or both, as a network that is broken does it. Nothing of this
-//! is seen in the machine's own namespace.
+//! Each node is a namespace with one address and one link to a router, which has its own namespace.
+//! Links stay up during a partition, and the router silently drops packets, as a broken network
+//! does. The host's own namespace is not affected.
 //!
-//! A namespace lasts as long as a process in it. One holds it that ends with its standard
-//! input, which ends with the test, however that ends; what a test starts in it is killed
-//! by the kernel when the thread ends that started it. So nothing is left behind.
+//! Nothing outlives the test. Each namespace is kept alive by a process that exits when its stdin
+//! closes, which happens however the test ends. The kernel kills each process that a test starts in
+//! a namespace when the spawning thread exits.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -18,27 +17,28 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use steading_capabilities::skip;
 
-/// The router's address, as every place sees it.
+/// The router's address, which is the same from every node.
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 254);
 
-/// A router, and the places around it.
+/// A router and the nodes connected to it.
 #[derive(Debug)]
 pub struct Network {
     router: Namespace,
     places: Mutex<Places>,
 }
 
-/// By name, the namespace and its address.
+/// The namespace and address of each node, by name.
 type Places = BTreeMap<String, (Namespace, Ipv4Addr)>;
 
-/// A network namespace, as long as this is held.
+/// A network namespace that is kept alive until this value is dropped.
 #[derive(Debug)]
 struct Namespace {
     holder: Child,
 }
 
 impl Network {
-    /// A network without places; none where this machine allows none, which is printed.
+    /// Creates a network with a router and the node `client`. Reports a skipped test and returns
+    /// `None` if the host does not allow network namespaces.
     pub fn start() -> Option<Self> {
         let tried = if nix::unistd::geteuid().is_root() {
             Self::try_start()
@@ -58,7 +58,8 @@ impl Network {
         let router = Namespace::make()?;
         router.run("echo 1 > /proc/sys/net/ipv4/ip_forward")?;
         let network = Self { router, places: Mutex::default() };
-        // Everything that is needed later, once.
+        // Try each required operation once, so that an unsupported host causes a skip and not a
+        // later failure.
         for change in ["add", "del"] {
             network.drop_packets(change, &format!("from {ROUTER}"))?;
         }
@@ -66,13 +67,13 @@ impl Network {
         Ok(network)
     }
 
-    /// The address of a place, which is made if it is new.
+    /// Returns the address of node `name`, creating the node if needed.
     pub fn address(&self, name: &str) -> Ipv4Addr {
         self.place(name).unwrap_or_else(|why| panic!("make the place {name}: {why}"))
     }
 
-    /// A command that runs a program at a place, and in no case longer than the thread
-    /// that starts it.
+    /// Builds a command that runs `program` on node `name`. The process is killed when the thread
+    /// that started it exits.
     pub fn command(&self, name: &str, program: &Path) -> Command {
         self.address(name);
         let places = self.places();
@@ -81,7 +82,7 @@ impl Network {
         command
     }
 
-    /// From now on, nothing that one says reaches the other.
+    /// Drops all packets between two nodes, in both directions.
     pub fn cut(&self, one: &str, other: &str) {
         self.change_both("add", one, other);
     }
@@ -91,7 +92,7 @@ impl Network {
         self.change_both("del", one, other);
     }
 
-    /// From now on, the place hears nobody, and nobody hears it.
+    /// Drops all packets to and from node `name`.
     pub fn isolate(&self, name: &str) {
         self.change_all("add", name);
     }
@@ -172,14 +173,14 @@ impl Namespace {
         }
     }
 
-    /// The beginning of a command whose rest runs inside.
+    /// Builds an `nsenter` command. The caller appends the program to run inside the namespace.
     fn enter(&self) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/proc/{}/ns/net", self.holder.id())).arg("--");
         command
     }
 
-    /// Runs a script inside, to its end.
+    /// Runs a shell script inside the namespace and waits for it to exit.
     fn run(&self, script: &str) -> Result<(), String> {
         let out = self.enter().args(["sh", "-ec", script]).stdin(Stdio::null()).output();
         let out = out.map_err(|error| format!("`nsenter` cannot be run: {error}"))?;
@@ -192,7 +193,7 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // Its end is what is wanted: whatever is wrong with it, it is wrong already.
+        // Ignore errors, because the process may already have exited.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
@@ -219,19 +220,20 @@ mod tests {
         check(&network, "ab ac ba bc ca cb");
     }
 
-    /// Asks from everywhere whether a connection comes about, refused or not, and compares.
+    /// Asserts that exactly the pairs of nodes listed in `want` can reach each other.
     fn check(network: &Network, want: &str) {
         let names = ["a", "b", "c"];
         let pairs = names.iter().flat_map(|from| names.map(|to| (*from, to)));
         for (from, to) in pairs.filter(|(from, to)| from != to) {
             let wanted = want.split(' ').any(|pair| pair == format!("{from}{to}"));
-            // Where an answer is wanted the machine may take its time.
+            // Use a long timeout when a response is expected, because the machine may be busy.
             let patience = if wanted { "60" } else { "0.3" };
             assert_eq!(reaches(network, from, to, patience), wanted, "{from} to {to}");
         }
     }
 
-    /// Nothing listens there: whoever is reached refuses at once, and what is cut is silent.
+    /// Whether `from` can reach `to`. No server listens on the port, so a reachable node refuses
+    /// the connection immediately and an unreachable node causes a timeout.
     fn reaches(network: &Network, from: &str, to: &str, patience: &str) -> bool {
         let script = format!("exec 3<>/dev/tcp/{}/1", network.address(to));
         let mut command = network.command(from, Path::new("timeout"));

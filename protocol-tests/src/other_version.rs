@@ -1,5 +1,5 @@
-//! The other side of a connection, of another version: an agent that says only what the
-//! first one said, and a coordinator that says more than this one does.
+//! Peers for protocol compatibility tests: an agent that speaks only the first protocol version,
+//! and a coordinator that sends fields and messages from a future version.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -22,13 +22,13 @@ use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::{Layer, Service, ServiceExt as _};
 
-/// Messages on the way to the coordinator.
+/// Capacity of the queue of messages to the coordinator.
 const SENT_MAX: usize = 16;
 
-/// Longest wait for a message. Far beyond what is expected, for the machine may be busy.
+/// Timeout for receiving a message. Generous, because the machine may be under heavy load.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
 
-/// What agents of the first version send and take, where that has changed since.
+/// The first version's definitions of the agent protocol messages that have changed since.
 pub mod first {
     use std::collections::HashMap;
 
@@ -110,7 +110,7 @@ pub mod first {
     }
 }
 
-/// An agent of the first version, by a script.
+/// A scripted agent that speaks the first protocol version.
 #[derive(Debug)]
 pub struct FirstAgent {
     channel: Channel,
@@ -121,7 +121,7 @@ pub struct FirstAgent {
 }
 
 impl FirstAgent {
-    /// Registers and opens a session, over which it says that it runs these.
+    /// Registers the agent and opens a session that reports the leases in `running`.
     pub async fn connect(channel: Channel, name: &str, running: Vec<v1::Lease>) -> Self {
         let request = first::RegisterRequest {
             name: name.into(),
@@ -144,7 +144,7 @@ impl FirstAgent {
         agent
     }
 
-    /// Opens a session, again if there was one.
+    /// Opens a new session, replacing any existing session.
     pub async fn open(&mut self, running: Vec<v1::Lease>) {
         let (sender, receiver) = mpsc::channel(SENT_MAX);
         let (agent_id, incarnation) = (self.id, self.incarnation);
@@ -159,7 +159,7 @@ impl FirstAgent {
         let session = grpc.streaming(request, path, codec).await.expect("a session");
         self.session = Some((sender, session.into_inner()));
         match self.hear().await {
-            // What it was granted meanwhile may be among them: that is offered next.
+            // The list may also include newly granted leases, which the coordinator offers next.
             first::Hear::Welcome(welcome) => {
                 assert!(running.iter().all(|lease| welcome.leases.contains(lease)));
             }
@@ -167,7 +167,7 @@ impl FirstAgent {
         }
     }
 
-    /// Takes the next offer; its lease, once that is acknowledged.
+    /// Accepts the next offer, waits for the acknowledgement, and returns the lease.
     pub async fn take_offer(&mut self) -> v1::Lease {
         let lease = match self.hear().await {
             first::Hear::Offer(offer) => offer.lease.expect("a lease"),
@@ -180,7 +180,7 @@ impl FirstAgent {
         lease
     }
 
-    /// Renews a lease; whether it is still held.
+    /// Renews `lease` and returns whether the agent still holds it.
     pub async fn renew(&mut self, lease: v1::Lease) -> bool {
         self.sequence += 1;
         let renew = v1::Renew { sequence: self.sequence, leases: vec![lease] };
@@ -210,7 +210,7 @@ impl FirstAgent {
         loop {
             let message = tokio::time::timeout(SILENCE_MAX, session.message()).await;
             let message = message.expect("a message in time").expect("the session goes on");
-            // Of a later version: what it says is not for this one.
+            // Skip message types from later versions, which decode as `None`.
             if let Some(message) = message.expect("the session goes on").message {
                 return message;
             }
@@ -218,24 +218,24 @@ impl FirstAgent {
     }
 }
 
-/// A coordinator of a later version: everything is answered by this version's, and what
-/// that says in a session is said with more in it.
+/// A proxy that imitates a future coordinator. It forwards all requests to a real coordinator, and
+/// adds unknown fields and messages to the responses in agent sessions.
 #[derive(Clone, Debug)]
 pub struct Later {
     coordinator: Channel,
-    /// Sessions that were opened.
+    /// Number of sessions opened.
     pub sessions: Arc<AtomicUsize>,
-    /// Offers that were sent with more in them.
+    /// Number of offers to which an unknown field was added.
     pub offers: Arc<AtomicUsize>,
 }
 
 impl Later {
-    /// In front of this coordinator.
+    /// Creates a proxy that forwards to `coordinator`.
     pub fn new(coordinator: Channel) -> Self {
         Self { coordinator, sessions: Arc::default(), offers: Arc::default() }
     }
 
-    /// Serves there until it is dropped.
+    /// Serves on the Unix socket `path` until the future is dropped.
     pub async fn serve(self, path: &Path) {
         let listener = tokio::net::UnixListener::bind(path).expect("listen");
         Server::builder()
@@ -284,16 +284,17 @@ impl Service<Request<Body>> for Later {
     }
 }
 
-/// Messages of a session with more in each, and more of them.
+/// A session response body that adds unknown fields to each message, and an unknown message after
+/// each one.
 struct SaysMore {
     body: Body,
-    /// What came of a message that is not whole yet.
+    /// Buffered bytes of an incomplete message.
     raw: BytesMut,
     offers: Arc<AtomicUsize>,
 }
 
 impl SaysMore {
-    /// The whole messages that came.
+    /// Removes all complete messages from the buffer, and returns them with the unknown data added.
     fn more(&mut self) -> Bytes {
         const HEAD: usize = 5;
         let mut out = Vec::new();
@@ -310,15 +311,17 @@ impl SaysMore {
             }
             self.raw.advance(HEAD);
             let mut message = self.raw.split_to(len as usize).to_vec();
-            // A field 2 of the message, `Offer`: what follows of it is merged. Field 99 in it.
+            // For an `Offer` (field 2), append a second field 2 that contains the unknown field 99.
+            // Protobuf merges it into the offer.
             if message.first() == Some(&0x12) {
                 self.offers.fetch_add(1, Ordering::Relaxed);
                 message.extend([0x12, 3, 0x98, 0x06, 1]);
             }
-            // Fields 98 of the message itself, a number and what may be a message.
+            // Append the unknown field 98 to the message itself, once as a varint and once as
+            // length-delimited data.
             message.extend([0x90, 0x06, 1, 0x92, 0x06, 2, 0x08, 1]);
             frame(&message, &mut out);
-            // A message of a kind that is not known: field 99.
+            // Add a message of an unknown type (field 99).
             frame(&[0x9a, 0x06, 2, 0x08, 1], &mut out);
         }
         out.into()

@@ -1,4 +1,5 @@
-//! What the tests of the replica share: small proposals with names, and looking them up.
+//! Shared helpers for Raft replica tests: proposals that create named rows, and checks that those
+//! rows survive.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,7 +11,7 @@ use steading_coordinator::replica::testkit::Layout;
 use steading_core::{Effect, NewAgent, Proposal, State};
 use steading_model::{AgentId, Provisioning, Resources};
 
-/// A proposal that leaves a row of this name, of about `bytes` bytes.
+/// Builds a proposal that creates an agent row called `name`, padded with `bytes` bytes.
 pub fn register(name: &str, bytes: usize) -> Proposal {
     let filler = BTreeMap::from([("filler".to_owned(), "x".repeat(bytes))]);
     Proposal::RegisterAgent {
@@ -28,7 +29,7 @@ pub fn register(name: &str, bytes: usize) -> Proposal {
     }
 }
 
-/// The id that a registration was answered.
+/// Returns the agent ID from the effects of a registration.
 pub fn registered(effects: &[Effect]) -> Option<AgentId> {
     effects.iter().find_map(|effect| match effect {
         Effect::Registered { agent, .. } => Some(*agent),
@@ -36,12 +37,13 @@ pub fn registered(effects: &[Effect]) -> Option<AgentId> {
     })
 }
 
-/// What was acknowledged: names and the ids that were answered.
+/// The names and agent IDs of acknowledged registrations.
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged(pub Vec<(String, AgentId)>);
 
 impl Acknowledged {
-    /// The first that `state` does not hold as it was answered.
+    /// Returns the first acknowledged name that is missing from `state` or has a different ID
+    /// there.
     pub fn missing_in(&self, state: &State) -> Option<&str> {
         let lost = |(name, id): &&(String, AgentId)| {
             state.agent_by_name(name).is_none_or(|agent| agent.id != *id)
@@ -50,7 +52,8 @@ impl Acknowledged {
     }
 }
 
-/// A replica on a simulated disk, with everything so small that all of it happens often.
+/// Returns a storage layout on a simulated disk, with limits so small that segment rotation,
+/// checkpoints and snapshots happen often.
 pub fn small_layout(fs: &SimFs) -> Layout {
     Layout {
         vfs: Arc::new(fs.clone()),

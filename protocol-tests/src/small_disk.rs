@@ -1,5 +1,5 @@
-//! Small disks for the processes of a test: file systems in memory, which nobody but the
-//! test's own thread sees, and what it starts.
+//! Small tmpfs file systems for disk-full tests. The mounts are visible only to the test's thread
+//! and its child processes.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -10,30 +10,31 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::statvfs::statvfs;
 
-/// What fills a disk, and is removed again.
+/// Name of the file that is used to fill a disk.
 const FILL: &str = "fill";
 
-/// What is read of a log at once, bytes: as much as is zero where nothing was written.
+/// Block size, in bytes, for scanning a log file. An all-zero block marks the end of the written
+/// data.
 const PAGE: usize = 4096;
 
-/// Room that a log keeps when what it holds in advance is taken: at most this much more is
-/// written to it before a write fails, bytes.
+/// Preallocated bytes that `release_preallocated` leaves in each log file. On a full disk, writes
+/// fail after at most this many more bytes.
 const MARGIN: i64 = 4 * PAGE as i64;
 
-/// How often what is free is taken before that is believed to be all.
+/// Maximum number of attempts to allocate the remaining free space.
 const FILLS_MAX: usize = 16;
 
-/// A disk, mounted on a folder.
+/// A size-limited file system mounted on a directory.
 #[derive(Debug)]
 pub struct SmallDisk {
     dir: PathBuf,
 }
 
-/// Gives the calling thread, and what it starts from now on, mounts of its own.
+/// Moves the calling thread and its future child processes into a private mount namespace.
 ///
 /// # Errors
 ///
-/// Why that cannot be.
+/// Returns a message if the namespace cannot be created.
 pub fn own_mounts() -> Result<(), String> {
     let failed = |error: nix::Error| format!("no mounts of one's own: {error}");
     unshare(CloneFlags::CLONE_NEWNS).map_err(failed)?;
@@ -41,7 +42,7 @@ pub fn own_mounts() -> Result<(), String> {
     mount(None::<&str>, "/", None::<&str>, all, None::<&str>).map_err(failed)
 }
 
-/// Mounts an empty disk of so many bytes.
+/// Mounts an empty tmpfs with a capacity of `bytes` on `dir`.
 pub fn mount_small(dir: &Path, bytes: u64) {
     std::fs::create_dir_all(dir).expect("make a folder");
     let options = format!("size={bytes}");
@@ -50,22 +51,22 @@ pub fn mount_small(dir: &Path, bytes: u64) {
 }
 
 impl SmallDisk {
-    /// The one that is mounted here; it goes away with this.
+    /// Takes ownership of the mount at `dir`, which is unmounted on drop.
     pub fn at(dir: &Path) -> Self {
         Self { dir: dir.to_owned() }
     }
 
-    /// Bytes that are free.
+    /// Returns the free space in bytes.
     pub fn free(&self) -> u64 {
         let stat = statvfs(&self.dir).expect("a disk");
         stat.blocks_available() * stat.fragment_size()
     }
 
-    /// Takes room until no more than `left` bytes are free.
+    /// Fills the disk until at most `left` bytes are free.
     pub fn fill(&self, left: u64) {
         let path = self.dir.join(FILL);
         let file = File::options().create(true).append(true).open(path).expect("make a file");
-        // Somebody else may take or give some meanwhile.
+        // Repeat, because other processes may allocate or free space at the same time.
         for _ in 0..FILLS_MAX {
             let size = file.metadata().expect("a file").len();
             let more = self.free().saturating_sub(left);
@@ -75,13 +76,14 @@ impl SmallDisk {
         }
     }
 
-    /// Gives back what was taken.
+    /// Frees the space that `fill` allocated.
     pub fn clear(&self) {
         std::fs::remove_file(self.dir.join(FILL)).expect("remove what fills the disk");
     }
 
-    /// Takes from files of a log what they hold in advance, as a disk does that promised
-    /// more than it has: a write to it then needs room. Whoever writes them must stand still.
+    /// Deallocates the unused preallocated space of the files in `log`, to simulate an
+    /// overcommitted disk. Further writes then need free space. The process that writes the log
+    /// must be paused.
     pub fn thin_out(&self, log: &Path) {
         for entry in std::fs::read_dir(self.dir.join(log)).expect("a log") {
             let path = entry.expect("an entry").path();
@@ -99,12 +101,12 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // At the latest it goes with the thread.
+        // Ignore errors, because the mount disappears with the thread's namespace anyway.
         let _ = umount2(&self.dir, MntFlags::MNT_DETACH);
     }
 }
 
-/// Where the first page begins that holds nothing.
+/// Returns the offset of the first all-zero page in `file`.
 fn written(file: &File) -> i64 {
     let mut page = [0; PAGE];
     let mut offset = 0;

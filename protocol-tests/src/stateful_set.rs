@@ -1,6 +1,8 @@
-//! The StatefulSet of `ops/kubernetes/base` without Kubernetes: processes with the manifest's arguments,
-//! each in a network namespace, which find each other by their names. A pod that is made anew has its
-//! volume and its name, and another address; the old one answers nobody. One that ends is started again.
+//! Emulates the StatefulSet in `ops/kubernetes/base` without Kubernetes.
+//!
+//! Each pod is a process with the manifest's arguments in its own network namespace, and pods find
+//! each other by host name. A recreated pod keeps its name and volume but gets a new address, and
+//! the old address becomes unreachable. A process that exits is restarted.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,42 +19,45 @@ use crate::netns::Network;
 
 const MANIFEST: &str = include_str!("../../ops/kubernetes/base/coordinators.yaml");
 
-/// Arguments of the manifest that want Kubernetes itself.
+/// Manifest arguments that are omitted because they require a real Kubernetes API.
 const LEFT_OUT: [&str; 1] = ["--pools="];
 
-/// Runs its arguments with the file `hosts` as the cluster's DNS.
+/// Shell script that runs its arguments with the file `hosts` mounted on `/etc/hosts`, in place of
+/// cluster DNS.
 const WITH_NAMES: &str = r#"mount --bind hosts /etc/hosts && exec "$@""#;
 
-/// Between two looks of the kubelet.
+/// Interval between the emulated kubelet's checks.
 const PROBE_PERIOD: Duration = Duration::from_millis(200);
 
-/// Coordinators as pods.
+/// An emulated StatefulSet of coordinator pods.
 #[derive(Debug)]
 pub struct StatefulSet {
-    /// By ordinal. Dropped before the folder that they write to.
+    /// Pods by ordinal. Declared before `farm`, so that the processes are killed before their
+    /// directory is deleted.
     pods: BTreeMap<usize, Pod>,
     farm: Farm,
-    /// The program of pods that are made from now on, and their arguments beside the manifest's.
+    /// The binary that newly created pods run.
     pub image: PathBuf,
     pub more_arguments: Vec<String>,
-    /// What DNS says, by ordinal: also of those that are gone, until another one has the name.
+    /// DNS records by ordinal. A deleted pod's record remains until the pod is recreated.
     addresses: BTreeMap<usize, Ipv4Addr>,
-    /// Pods that were ever made.
+    /// Total number of pods created so far.
     made: usize,
-    /// How often one ended by itself.
+    /// Number of times a pod's process exited by itself and was restarted.
     pub restarts: usize,
 }
 
 #[derive(Debug)]
 struct Pod {
-    /// Of its namespace and its log.
+    /// Name of the pod's network namespace and log.
     place: String,
     command: Vec<String>,
     process: Process,
 }
 
 impl StatefulSet {
-    /// One without pods, and an empty object store; none where this machine allows no network.
+    /// Creates a StatefulSet with no pods and an empty object store. Returns `None` if the host
+    /// does not allow network namespaces.
     pub fn new(stead: &str) -> Option<Self> {
         let farm = Farm::in_network(stead, Network::start()?);
         fs::create_dir(farm.dir().join("bucket")).expect("make the object store");
@@ -68,12 +73,12 @@ impl StatefulSet {
         })
     }
 
-    /// The folder for what a test writes itself; the object store is `bucket` there.
+    /// Returns the underlying `Farm`. The object store is `bucket` in the farm's directory.
     pub fn farm(&self) -> &Farm {
         &self.farm
     }
 
-    /// Makes these pods at once, and waits for nothing.
+    /// Starts the pods with the given ordinals, without waiting for them to become ready.
     pub fn create(&mut self, ordinals: impl IntoIterator<Item = usize>) {
         let mut places = Vec::new();
         for ordinal in ordinals {
@@ -82,7 +87,8 @@ impl StatefulSet {
             self.addresses.insert(ordinal, self.network().address(&place));
             places.push((ordinal, place));
         }
-        // In place and never shorter: it is mounted, and read meanwhile.
+        // Overwrite the file in place without truncating it, because running pods read it through a
+        // bind mount.
         let lines =
             self.addresses.iter().map(|(ordinal, at)| format!("{at:<16}{}\n", host(*ordinal)));
         let mut options = File::options();
@@ -99,26 +105,27 @@ impl StatefulSet {
         }
     }
 
-    /// Deletes a pod: it is told to stop, and has to do so well.
+    /// Deletes a pod with SIGTERM, and asserts that its process exits successfully.
     pub fn delete(&mut self, ordinal: usize) {
         let pod = self.pods.remove(&ordinal).expect("a pod");
         pod.process.terminate();
         self.network().isolate(&pod.place);
     }
 
-    /// The machine of a pod is gone, without a word to anybody.
+    /// Simulates the sudden loss of a pod's machine. Peers receive no connection reset.
     pub fn lose(&mut self, ordinal: usize) {
         let pod = self.pods.remove(&ordinal).expect("a pod");
         self.network().isolate(&pod.place);
     }
 
-    /// The next pod of this ordinal gets an empty volume.
+    /// Deletes the volume of a deleted pod, so that its replacement starts with an empty volume.
     pub fn lose_volume(&self, ordinal: usize) {
         assert!(!self.pods.contains_key(&ordinal), "it is in use");
         fs::remove_dir_all(self.farm.dir().join(volume(ordinal))).expect("remove the volume");
     }
 
-    /// A rolling update: from the highest ordinal down, each when the one before is ready.
+    /// Performs a rolling update from the highest ordinal down, waiting for each new pod to become
+    /// ready.
     pub fn roll(&mut self, image: &str) {
         self.image = image.into();
         for ordinal in self.pods.keys().rev().copied().collect::<Vec<_>>() {
@@ -128,7 +135,7 @@ impl StatefulSet {
         }
     }
 
-    /// Waits until all pods are ready, and they and no others vote.
+    /// Waits until all pods are ready and the cluster's voters are exactly these pods.
     pub fn wait_until_whole(&mut self) {
         self.wait("all pods to be ready and to vote", |set| {
             let status = set.status();
@@ -142,7 +149,7 @@ impl StatefulSet {
         });
     }
 
-    /// Waits until `condition` holds, and starts again meanwhile what ends.
+    /// Waits until `condition` is true, restarting any pod whose process exits in the meantime.
     pub fn wait(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
         let holds = holds_in_time(|| {
             for ordinal in self.pods.keys().copied().collect::<Vec<_>>() {
@@ -162,17 +169,18 @@ impl StatefulSet {
         assert!(holds, "waited in vain for {what}\n{}", logs().collect::<String>());
     }
 
-    /// What `/readyz` of a pod says; nothing where it does not answer.
+    /// Returns the body of a pod's `/readyz` response, or an empty string if the pod does not
+    /// respond.
     pub fn readiness(&self, ordinal: usize) -> String {
         self.get(&self.pods[&ordinal].place, "/readyz").trim().to_owned()
     }
 
-    /// What each pod shows at `/metrics`.
+    /// Returns the `/metrics` output of each pod.
     pub fn metrics(&self) -> Vec<String> {
         self.pods.values().map(|pod| self.get(&pod.place, "/metrics")).collect()
     }
 
-    /// The body of what port 9464 of a place answers.
+    /// Fetches `path` from port 9464 of the network node `place`, and returns the response body.
     pub fn get(&self, place: &str, path: &str) -> String {
         let address = self.network().address(place);
         let script = format!(
@@ -183,14 +191,15 @@ impl StatefulSet {
         answer.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).unwrap_or_default()
     }
 
-    /// Runs `stead` as `kubectl exec` does, in the first pod that is there.
+    /// Runs `stead` against the admin socket of the pod with the lowest ordinal, as `kubectl exec`
+    /// would.
     pub fn exec(&self, words: &[&str]) -> Output {
         let first = self.pods.keys().next().expect("a pod");
         let socket = format!("unix:{}/{}/admin.sock", self.farm.dir().display(), volume(*first));
         self.farm.stead(&[words, &["--coordinator", &socket]].concat())
     }
 
-    /// The same where it has to end well; what it prints.
+    /// Like `exec`, but asserts that the command succeeds and returns its stdout.
     pub fn stead(&self, words: &[&str]) -> String {
         let out = self.exec(words);
         let said = String::from_utf8_lossy(&out.stdout).trim().to_owned();
@@ -198,20 +207,22 @@ impl StatefulSet {
         said
     }
 
-    /// `stead cluster status --json`; an `error` alone while nobody answers.
+    /// Returns the output of `stead cluster status --json`. The output contains only `error` if no
+    /// coordinator responds.
     pub fn status(&self) -> Value {
         serde_json::from_slice(&self.exec(&["cluster", "status", "--json"]).stdout)
             .unwrap_or_default()
     }
 
-    /// What the group says of the coordinator in a pod.
+    /// Returns the cluster status entry of the coordinator in a pod.
     pub fn member(&self, ordinal: usize) -> Value {
         let (status, endpoint) = (self.status(), format!("https://{}:7000", host(ordinal)));
         let mut members = status["members"].as_array().into_iter().flatten();
         members.rfind(|member| member["endpoint"] == endpoint).cloned().unwrap_or_default()
     }
 
-    /// Starts an agent at a place of its name, which knows the first three pods by theirs.
+    /// Starts an agent in its own network namespace, configured with the host names of the first
+    /// three pods.
     pub fn agent(&self, name: &str) -> Process {
         let token = self.stead(&["token", "create", "--role", "agent"]);
         let all = [0, 1, 2].map(|ordinal| format!("https://{}:7000", host(ordinal))).join(",");
@@ -225,7 +236,7 @@ impl StatefulSet {
         self.spawn(name, &command)
     }
 
-    /// What a pod said, all its starts together.
+    /// Returns a pod's log, including the output from before any restarts.
     pub fn log(&self, ordinal: usize) -> String {
         self.farm.log(&self.pods[&ordinal].place)
     }
@@ -241,7 +252,7 @@ impl StatefulSet {
     }
 }
 
-/// The folder that is `/data` to the pods of an ordinal.
+/// Returns the name of the directory that stands in for `/data` in the pod with this ordinal.
 pub fn volume(ordinal: usize) -> String {
     format!("data-steading-{ordinal}")
 }
@@ -250,7 +261,7 @@ fn host(ordinal: usize) -> String {
     format!("steading-{ordinal}.steading.steading.svc")
 }
 
-/// The manifest's, with its variables as the kubelet would fill them in.
+/// Returns the manifest's arguments, with variables substituted as the kubelet would.
 fn arguments(ordinal: usize) -> impl Iterator<Item = String> {
     let all = MANIFEST.lines().filter_map(|line| line.trim().strip_prefix("- "));
     let all =

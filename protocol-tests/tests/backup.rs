@@ -1,5 +1,7 @@
-//! What outlives a group: its backup, and a survivor of a lost majority. The runbooks
-//! (`ops/runbooks`) to the letter, with real processes over mTLS.
+//! Tests disaster recovery: restoring a backup, and recovering from the one coordinator that
+//! survives the loss of a majority.
+//!
+//! The tests follow the runbooks step by step, with real processes over mTLS.
 
 use crate::STEAD;
 use std::collections::BTreeMap;
@@ -20,15 +22,17 @@ use tonic::Code;
 
 const COORDINATORS: usize = 3;
 const AGENTS: usize = 2;
-/// Who submit at once.
+/// Number of threads that submit runs concurrently.
 const SUBMITTERS: usize = 2;
-/// Runs that are acknowledged before the backup, and at least so many after it began.
+/// Number of runs acknowledged before the backup starts. At least `RUNS_AFTER` more are
+/// acknowledged after the backup.
 const RUNS_BEFORE: usize = 6;
 const RUNS_AFTER: usize = 3;
-/// Cached steps of a run of the load.
+/// Number of cached steps in each run of the background load.
 const CACHED: u64 = 2;
 
-/// Two cached steps, of a text that is in no other project.
+/// A workflow with two cached steps. Each project supplies a unique `in.txt`, so projects share no
+/// cache entries.
 const CACHED_STEPS: &str = r#"on: push
 jobs:
   cached:
@@ -42,7 +46,7 @@ jobs:
       - run: cat count.txt
 "#;
 
-/// Says once that it started, and goes on until `go` is there.
+/// A workflow whose job appends its PID to `started` and then runs until the file `go` exists.
 const LONG: &str = r#"on: push
 jobs:
   long:
@@ -55,7 +59,8 @@ jobs:
 
 #[test]
 fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of_the_old_one() {
-    // What is installed on this one meanwhile would be another key of the cached steps.
+    // Use an isolated machine, because software installed on the host during the test would change
+    // the cache keys.
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let mut old = Cluster::start(machine.stead(), COORDINATORS, AGENTS, 3);
     let earlier = old.status()["cluster_id"].as_str().expect("a name").to_owned();
@@ -80,7 +85,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     wait_until_ended(&old, all.keys());
     let last = all.keys().map(|run| number(run)).max().expect("there are runs");
 
-    // All of it is lost but the origin, one agent's machine, and the backup.
+    // Lose everything except the object store, one agent's data directory and the backup.
     (0..COORDINATORS).for_each(|coordinator| old.kill_9(coordinator));
     old.agents().drain(..).for_each(Process::kill_9);
     let farm = Farm::new(machine.stead());
@@ -101,7 +106,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     println!("{text}");
     let mut new = Cluster::found(farm, origin);
     new.log_in();
-    // Logs that the old group kept are found by its name.
+    // The restored farm records the old cluster's ID, which locates the old cluster's logs.
     let named = std::fs::read_dir(old.farm().dir().join("origin/logs")).expect("the logs' folder");
     let told = named.flatten().map(|entry| std::fs::read_to_string(entry.path().join("earlier")));
     assert_eq!(told.flatten().collect::<Vec<_>>(), [earlier]);
@@ -110,7 +115,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
         assert!(there.contains_key(run), "{run} is not in the backup\n{there:?}");
     }
 
-    // An agent of the old cluster is told what to do, and does it.
+    // An agent of the old cluster logs that it needs a new join token, and joins once it has one.
     let mut agent = old_agent(&old, &new, &[]);
     let log = || old.farm().log("a0");
     wait_for("the agent to say that it is a stranger", || log().contains("--join TOKEN"));
@@ -121,18 +126,19 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     let _agent = old_agent(&old, &new, &["--join", &token]);
     let _another = new.start_agent("b0", 3, &[]);
 
-    // It may be a drill.
+    // A restore may be only a drill, so no job starts until an admin resumes the farm.
     said(&new, &["explain", &long], "until an admin runs `stead cluster resume`");
     assert!(new.stead(&["status"]).contains("`stead cluster resume --co"));
     said(&new, &["cluster", "resume", "--keep-old-farm"], "jobs can start now");
 
-    // What ran when the backup was taken begins again, and everything ends well.
+    // The job that was running during the backup restarts, and all runs succeed.
     wait_for_lines(&old.farm().dir().join("started"), 2);
     println!("{}", new.stead(&["explain", &long]));
     std::fs::write(old.farm().dir().join("go"), "").expect("let the long job end");
     wait_until_ended(&new, there.keys());
 
-    // What the old farm found out need not be found out again: before or after the backup.
+    // The old farm's cached results are still hits, whether they were stored before or after the
+    // backup.
     for (run, project) in &all {
         assert_eq!(submit_and_wait(&new, project), (0, CACHED), "the sources of {run}");
     }
@@ -153,7 +159,7 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     let long = submit_long(&farm);
     let done = project(&farm, "done", "once\n");
     assert_eq!(submit_and_wait(&farm, &done), (CACHED, 0));
-    // One of the lost ones leads.
+    // Transfer leadership to a coordinator that will be lost.
     let to = farm.member(1)["id"].to_string();
     wait_for("the new leader", || {
         farm.output(&["cluster", "transfer", &to]);
@@ -170,23 +176,24 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
         farm.kill_9(lost);
         farm.wipe(lost);
     }
-    // It cannot know whether these are all, and nobody is to believe too few.
+    // Without a majority, the survivor cannot confirm that its CA list is complete, so it refuses
+    // to serve the list.
     assert_eq!(cas_known_to(&farm, 0, &agent), Err(Code::Unavailable));
 
-    // 1. Stop every coordinator that is left.
+    // 1. Stop every surviving coordinator.
     farm.terminate(0);
-    // 2. Look at what it holds.
+    // 2. Inspect the survivor's state.
     let shown = farm.farm().stead(&["recover", "--data-dir", "c0", "--show"]);
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     println!("{shown}");
     assert!(shown.contains("term ") && shown.contains(" unfinished run"), "{shown}");
-    // 3. Copy its data directory somewhere safe.
+    // 3. Back up the survivor's data directory.
     let copied = std::process::Command::new("cp")
         .args(["-a", "c0", "c0.safe"])
         .current_dir(farm.farm().dir())
         .status();
     assert!(copied.expect("cp runs").success());
-    // 4. Go on from there; not by accident.
+    // 4. Recover from that state. The command requires explicit confirmation.
     let refused = farm.farm().stead(&["recover", "--data-dir", "c0"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("--i-accept-data-loss"));
     let recovered = farm.farm().stead(&["recover", "--data-dir", "c0", "--i-accept-data-loss"]);
@@ -194,7 +201,7 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     assert!(recovered.status.success(), "{text}{}", String::from_utf8_lossy(&recovered.stderr));
     assert!(text.contains("replica.bad.1"), "{text}");
     println!("{text}");
-    // 5. Start it as before.
+    // 5. Start the coordinator with its usual arguments.
     farm.start_coordinator(0);
     let refused = farm.output(&["runs"]);
     let refused = String::from_utf8_lossy(&refused.stderr);
@@ -205,7 +212,7 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     for run in acknowledged.iter().chain([&long]) {
         assert!(there.contains_key(run), "{run} was lost\n{there:?}");
     }
-    // 6. The others join as new ones, and agents with a new token.
+    // 6. The other coordinators join as new members, and agents join with a new token.
     farm.agents().drain(..).for_each(Process::kill_9);
     let _agent = farm.start_agent("a0", 3, &[]);
     for lost in [1, 2] {
@@ -225,16 +232,16 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     assert_eq!(submit_and_wait(&farm, &done), (0, CACHED));
 }
 
-/// Runs that are submitted all the time.
+/// Background load that submits runs continuously.
 #[derive(Default)]
 struct Load {
-    /// Run and project, once the farm has said that it has the run.
+    /// Maps each run that the farm has acknowledged to its project directory.
     acknowledged: Mutex<BTreeMap<String, PathBuf>>,
     next: AtomicUsize,
     ended: AtomicBool,
 }
 
-/// Ends the load, also where the test fails.
+/// Stops the load when dropped, including when the test panics.
 struct Ends<'a>(&'a Load);
 
 impl Drop for Ends<'_> {
@@ -262,7 +269,7 @@ impl Load {
     }
 }
 
-/// How many CAs an agent is told of by a coordinator.
+/// Returns the number of CAs in the trust bundle that coordinator `number` serves to `agent`.
 fn cas_known_to(farm: &Cluster, number: usize, agent: &Arc<Identity>) -> Result<usize, Code> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
@@ -272,7 +279,7 @@ fn cas_known_to(farm: &Cluster, number: usize, agent: &Arc<Identity>) -> Result<
     })
 }
 
-/// A job that runs when this returns.
+/// Submits the `LONG` workflow and waits until its job is running.
 fn submit_long(farm: &Cluster) -> String {
     let dir = farm.farm().dir();
     farm.farm().shared_file("started");
@@ -286,14 +293,14 @@ fn project(farm: &Cluster, name: &str, text: &str) -> PathBuf {
     farm.farm().project(name, CACHED_STEPS, &[("in.txt", text)])
 }
 
-/// The first agent of the old farm, as it is, asks the new one.
+/// Starts the old farm's first agent, with its existing data directory, against the new farm.
 fn old_agent(old: &Cluster, new: &Cluster, more: &[&str]) -> Process {
     let endpoints = new.endpoints();
     let args = ["agent", "--coordinator", &endpoints, "--data-dir", "a0", "--name", "a0"];
     old.farm().spawn("a0", &[&args[..], &["--slots", "3"], more].concat(), false)
 }
 
-/// Cached steps that were executed, and those that were not.
+/// Runs a project and returns the number of cacheable steps that were (executed, cache hits).
 fn submit_and_wait(farm: &Cluster, project: &Path) -> (u64, u64) {
     let out = farm.output(&["submit", "--wait", "--json", path(project)]);
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
@@ -314,7 +321,7 @@ fn wait_until_ended<'a>(farm: &Cluster, runs: impl Iterator<Item = &'a String> +
     });
 }
 
-/// Runs `stead`, which must go well and say this.
+/// Runs `stead` and asserts that it succeeds and prints `want`.
 fn said(farm: &Cluster, args: &[&str], want: &str) {
     let out = farm.output(args);
     let text = String::from_utf8_lossy(&out.stdout).into_owned();

@@ -1,5 +1,5 @@
-//! Stories of cached steps through the whole program: what hits, what executes,
-//! and that nobody can tell a hit from an execution.
+//! End-to-end tests of the step cache. They check which changes cause a step to execute, and that a
+//! cache hit has the same effects as an execution.
 
 use steading_capabilities::skip;
 
@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// Compiles two files, links them, and runs the program; then tells by `if:` what
-/// the cached step said.
+/// Compiles two files, links them and runs the program. The last step uses `if:` to check the link
+/// step's output and environment variable.
 const PIPELINE: &str = r#"on: push
 jobs:
   program:
@@ -142,7 +142,7 @@ fn a_job_cannot_change_what_the_next_one_restores() {
     assert_eq!(place.said(), "hello\nhello\n");
 }
 
-/// A project, and one data directory for all its runs.
+/// A project directory, with one data directory that all of its runs share.
 struct Place {
     dir: tempfile::TempDir,
     project: PathBuf,
@@ -155,7 +155,7 @@ struct Run<'a> {
 }
 
 impl Place {
-    /// None where there is no C compiler, which is said.
+    /// Reports a skip and returns `None` if no C compiler is installed.
     fn new() -> Option<Self> {
         let compiler = Command::new("cc").arg("--version").stdout(Stdio::null()).status();
         if !compiler.is_ok_and(|status| status.success()) {
@@ -196,7 +196,8 @@ impl Place {
         assert_eq!(self.run(what, run), (executed, hit), "{what}: executed and hit");
     }
 
-    /// Runs it: how many cacheable steps executed, and how many hit.
+    /// Runs the workflow and returns the number of cacheable steps that were (executed, cache
+    /// hits).
     fn run(&self, what: &str, run: &Run<'_>) -> (u64, u64) {
         let out = self.stead(run);
         let text = String::from_utf8_lossy(&out.stdout).into_owned();
@@ -209,7 +210,7 @@ impl Place {
     fn stead(&self, run: &Run<'_>) -> std::process::Output {
         let mut command = Command::new(STEAD);
         command
-            // What its steps say lies in the machine's `/tmp`.
+            // `--host-env` is needed because the steps write their output to the host's `/tmp`.
             .args(["run", "--host-env", "--json", "--data-dir"])
             .arg(self.dir.path().join("data"))
             .arg(run.project)

@@ -1,14 +1,17 @@
-//! No modules import each other in a circle, however deep they lie: those of a folder can be read one after the other.
+//! Checks that no modules import each other in a cycle, at any depth. The modules of a directory
+//! can therefore be read in dependency order.
 //!
-//! A module stands for all below it. One that uses its parent's own items, or its children, makes no circle; what the
-//! parent only passes on counts as its owner's. The sources are read as rustfmt lays them out. Not seen: calls of
-//! methods, so neither those among the files that share the `impl` of one type; aliases by `type`; modules within a file.
+//! A module includes all of its descendants. Using a parent's own items or a child's items is not a
+//! cycle. A re-exported item counts as belonging to the module that defines it.
+//!
+//! The check assumes rustfmt's layout. It does not detect method calls (including calls between
+//! files that implement the same type), `type` aliases or inline modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::tidy::{read, root, sources};
 
-/// Where there are none.
+/// The crates that must have no import cycles.
 const STRAIGHT: [&str; 9] = [
     "agent",
     "agent/cas",
@@ -21,7 +24,7 @@ const STRAIGHT: [&str; 9] = [
     "proto/model",
 ];
 
-/// How often a name may be passed on.
+/// Maximum length of a chain of re-exports that the check follows.
 const REEXPORTS_MAX: usize = 8;
 
 #[test]
@@ -40,7 +43,7 @@ fn modules_do_not_import_each_other_in_a_circle() {
 
 #[test]
 fn a_circle_is_found_wherever_and_however_it_is_written() {
-    // `x/a.rs` uses `x/b.rs`, whose text is the first.
+    // In each case `x/a.rs` imports `x/b.rs`. The first column is the content of `x/b.rs`.
     let table = [
         ("use super::a::A;", true),
         ("pub(crate) use crate::x::a::{self, A};", true),
@@ -83,14 +86,15 @@ fn a_circle_is_found_wherever_and_however_it_is_written() {
     assert_eq!(Crate::of(far).circles(), ["a uses b (B)", "b uses c (C)", "c uses a (A)"]);
 }
 
-/// The parts of a path between its `::`.
+/// The segments of a Rust path.
 type Path = Vec<String>;
 
-/// Of each module but those of tests, the paths in its code, each with the name that a `use` gives it.
+/// Maps each non-test module to the paths in its code. A path in a `use` item also has the name
+/// under which it is imported.
 struct Crate(BTreeMap<Path, Vec<(Path, Option<String>)>>);
 
 impl Crate {
-    /// Of files by their paths below `src`.
+    /// Parses `files`, given as pairs of a path relative to `src` and the file's content.
     fn of<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let (mut modules, mut of_tests) = (BTreeMap::<Path, Vec<_>>::new(), Vec::new());
         for (file, text) in files {
@@ -110,14 +114,14 @@ impl Crate {
                 }
                 code.extend([line, "\n"]);
             }
-            // `lib.rs` and `main.rs` are one.
+            // `lib.rs` and `main.rs` count as one module.
             modules.entry(module).or_default().extend(paths(&code));
         }
         modules.retain(|module, _| !of_tests.iter().any(|tests| module.starts_with(tests)));
         Self(modules)
     }
 
-    /// The imports that are part of a circle, or lie between two.
+    /// Returns the imports that are part of a cycle or that connect two cycles.
     fn circles(&self) -> Vec<String> {
         let mut imports = BTreeMap::<_, BTreeSet<&str>>::new();
         for (module, paths) in &self.0 {
@@ -132,7 +136,8 @@ impl Crate {
                 }
             }
         }
-        // Whoever imports none that is left goes, and whom none imports.
+        // Repeatedly remove the modules that import no remaining module, or that no remaining
+        // module imports.
         loop {
             let (using, used): (BTreeSet<_>, BTreeSet<_>) = imports.keys().cloned().unzip();
             let before = imports.len();
@@ -147,7 +152,8 @@ impl Crate {
         told.collect()
     }
 
-    /// The modules of this crate that pass on what `module` calls so, and the one that has it.
+    /// Resolves `path` as written in `module`. Returns the modules of this crate that re-export the
+    /// item, and the module that defines it.
     fn way(&self, module: &Path, path: &[String], turns: usize) -> Vec<Path> {
         let mut at = module.clone();
         for (index, part) in path.iter().enumerate() {
@@ -174,7 +180,7 @@ impl Crate {
     }
 }
 
-/// Every path of two parts or more, and those that get another name.
+/// Returns every path in `code` that has at least two segments or is imported with `as`.
 fn paths(code: &str) -> Vec<(Path, Option<String>)> {
     let is_letter = |it: char| it.is_alphanumeric() || it == '_';
     let (mut tokens, mut rest) = (Vec::new(), code.trim_start());
@@ -200,7 +206,8 @@ fn paths(code: &str) -> Vec<(Path, Option<String>)> {
     found
 }
 
-/// Adds the path with which `tokens` begin, or all of a tree of them in braces. Returns what follows.
+/// Adds the path or braced use tree at the start of `tokens` to `found`. Returns the remaining
+/// tokens.
 fn add<'a>(
     tokens: &'a [&'a str],
     before: &[String],
@@ -214,7 +221,7 @@ fn add<'a>(
             while matches!(rest, ["{" | ",", next, ..] if *next != "}") {
                 rest = add(&rest[1..], before, is_use, found);
             }
-            // A comma may stand before the brace.
+            // Skip a trailing comma before the closing brace.
             let rest = rest.strip_prefix(&[","]).unwrap_or(rest);
             return rest.get(1..).unwrap_or_default();
         }

@@ -1,7 +1,7 @@
-//! Stories of several coordinators: they die, stop and are replaced, runs do not.
+//! Tests that runs survive when coordinators crash, hang, restart or are replaced.
 //!
-//! `STEADING_KILLS` (leaders that die) and `STEADING_JOBS` (that run meanwhile) make them as
-//! large as wanted.
+//! To scale the tests up, set `STEADING_KILLS` (the number of leader kills) and `STEADING_JOBS`
+//! (the number of running jobs).
 
 use crate::STEAD;
 use std::time::{Duration, Instant, SystemTime};
@@ -49,7 +49,7 @@ fn a_leader_that_stands_still_is_replaced_and_steps_back() {
     std::thread::park_timeout(Duration::from_secs(5).saturating_sub(stopped.elapsed()));
     farm.signal(leader, Signal::SIGCONT);
     farm.wait_until_whole();
-    // What it knew of leases is not believed any more.
+    // The resumed leader's stale view of the leases must have no effect.
     let waited = next_short(&farm, SystemTime::now());
     println!("a job started {waited:?} after it was submitted when the old leader was back");
     jobs.finish(&farm);
@@ -65,7 +65,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_ends() {
     let started = short_started(&farm, &run).duration_since(at).unwrap_or_default();
     println!("a job was submitted and started {started:?} after the leader's disk hung");
     assert_ne!(farm.leader(), leader);
-    // Whoever is connected to it must not wait for ever.
+    // The coordinator must exit, so that its clients do not wait forever.
     wait_for("it to end", || hung.is_over() && !farm.is_running(leader));
     let said = farm.farm().log(&format!("c{leader}"));
     assert!(said.contains("the disk is not responding"), "{said}");
@@ -117,7 +117,7 @@ fn a_coordinator_whose_disk_was_wiped_comes_back_as_another() {
     farm.kill_9(lost);
     farm.wipe(lost);
     farm.start_coordinator(lost);
-    // Refused as long as the other is not ready to take its place.
+    // The removal is refused until the replacement coordinator is ready.
     let remove = ["cluster", "remove", &before.to_string()];
     wait_for("the lost one to be removed", || farm.output(&remove).status.success());
     farm.wait_until_whole();
@@ -138,7 +138,7 @@ fn a_founder_that_is_killed_does_not_wait_to_lead_alone_when_its_log_tells_of_ot
     assert!(!log[before..].contains("the Raft log may not be fully applied"), "{log}");
 }
 
-/// A farm whose agents run so many jobs, and have room for one more each.
+/// Starts a farm with `jobs` long-running jobs and at least one free slot per agent.
 fn begin(jobs: usize) -> (Cluster, LongJobs) {
     let jobs = running_jobs(jobs);
     let farm = Cluster::start(STEAD, COORDINATORS, AGENTS, jobs.div_ceil(AGENTS) + 1);

@@ -1,4 +1,4 @@
-//! What a month costs, as `ops/docs/cost.md` tells it.
+//! Tests the monthly cost reports and spending caps that `ops/docs/cost.md` describes.
 
 use crate::STEAD;
 
@@ -7,7 +7,8 @@ use steading_protocol_tests::farm::{Farm, wait_for};
 
 const ONE_JOB: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: sleep 0.2}]}}\n";
 
-/// A millisecond of a slot costs 1, and `capped` may spend less than its job.
+/// Prices a slot at 1 per millisecond. The cap of the project `capped` is below the cost of one
+/// job.
 const SETTINGS: &str = r#"{"data_dir": "coordinator", "slot_hour_prices": {"default": 3600000},
     "monthly_caps": {"capped": 199.5, "free": 1e12}}"#;
 

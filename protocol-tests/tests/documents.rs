@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where the tests of a crate are.
+/// The name and directory of each crate that is searched for tests.
 const CRATES: &[(&str, &str)] = &[
     ("stead", "ops/cli"),
     ("steading-agent", "agent"),
@@ -19,7 +19,7 @@ const CRATES: &[(&str, &str)] = &[
 /// Marks a row that has no test because the behavior is not implemented.
 const UNSUPPORTED: &str = "Not supported: ";
 
-/// How many rows the tables of the page have, in their order.
+/// Expected number of rows in each table of the compatibility page, in page order.
 const ROWS: &[usize] = &[70, 24];
 
 #[test]
@@ -79,8 +79,9 @@ impl<'a> Row<'a> {
     }
 }
 
-/// All tests, as in `steading-agent runner::shell::tests::shells_follow_a_table`: the crate, and
-/// what Cargo calls the test, behind the name of its file where that is a program of its own.
+/// Returns the name of every test in the form
+/// `steading-agent runner::shell::tests::shells_follow_a_table`: the crate, then Cargo's name for
+/// the test. If a file is its own test binary, the file's name precedes the test's name.
 fn tests() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for (name, folder) in CRATES {
@@ -99,7 +100,8 @@ fn tests() -> BTreeSet<String> {
     found
 }
 
-/// Tests of a file, with the module that they stand in, if that begins in the file.
+/// Returns the tests in a source file. A test in an inline module is prefixed with that module's
+/// name.
 fn tests_of(text: &str) -> impl Iterator<Item = String> {
     let (mut module, mut is_test) = ("", false);
     text.lines().filter_map(move |line| {

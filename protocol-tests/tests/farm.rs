@@ -1,4 +1,5 @@
-//! Stories of a farm of real processes: coordinators and agents die, runs do not.
+//! Tests that runs survive coordinator and agent crashes in a single-coordinator farm of real
+//! processes.
 
 use crate::STEAD;
 use std::path::Path;
@@ -7,7 +8,8 @@ use nix::sys::signal::Signal;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Farm, Process, process_state, wait_for, wait_for_lines};
 
-/// Says that it started, then prints numbers until the file `go` is there.
+/// A workflow whose job appends its PID to `started` and then prints numbered lines until the file
+/// `go` exists.
 const LONG_JOB: &str = r#"on: push
 jobs:
   long:
@@ -121,7 +123,8 @@ jobs:
         x-steading: {cache: {inputs: [input], outputs: [sorted]}}
 "#;
     let project = farm.project("build", pipeline, &[("input", "b\nc\na\n")]);
-    // One executes, one waits for it, and the coordinator goes in between.
+    // Kill the coordinator while one run executes the cached step and the other run waits for the
+    // result.
     let runs = [farm.submit(&project), farm.submit(&project)];
     wait_for("both to be at the cached step", || {
         farm.log("submit").matches("checkout@v4 … ok").count() == 2
@@ -177,20 +180,22 @@ jobs:
 }
 
 fn long_project(farm: &Farm) -> std::path::PathBuf {
-    // An agent that starts again may get other users than it had, where others run beside it.
+    // Any user must be able to write the file: if other agents share the host, a restarted agent
+    // may run jobs under different user IDs.
     farm.shared_file("started");
     let pipeline = LONG_JOB.replace("$DIR", &farm.dir().display().to_string());
     farm.project("long", &pipeline, &[])
 }
 
-/// Waits for the run to end, with success.
+/// Waits for the run to finish and asserts that it succeeded.
 fn check_ends_well(farm: &Farm, submit: Process) {
     let (code, summary) = submit.finish();
     let logs = ["submit", "coordinator", "a1"].map(|name| farm.log(name)).join("\n");
     assert_eq!(code, Some(0), "{summary}\n{logs}");
 }
 
-/// The job counted its lines: the log must have each, in order, and the last.
+/// Asserts that the log contains every numbered line that the job printed, in order, and the final
+/// line.
 fn assert_log_has_no_gap(farm: &Farm) {
     let out = farm.stead(&["logs", "--coordinator", &farm.endpoint(), "1"]);
     let text = String::from_utf8_lossy(&out.stdout).into_owned();

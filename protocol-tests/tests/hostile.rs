@@ -1,5 +1,7 @@
-//! The story of a farm with a client that means it harm. `STEADING_HOSTILE_SECONDS` says for how
-//! long, and `STEADING_HOSTILE_JOBS` with how many jobs of 256 legs each; a run takes 39.
+//! Tests that an abusive client can neither exhaust the farm's resources nor delay other clients.
+//!
+//! `STEADING_HOSTILE_SECONDS` sets the duration. `STEADING_HOSTILE_JOBS` sets the number of jobs
+//! per run, at most 39, each with 256 matrix combinations.
 
 use crate::STEAD;
 use std::collections::VecDeque;
@@ -20,20 +22,22 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-/// How long it goes on unless somebody says otherwise.
+/// Default duration of the abuse, in seconds.
 const SECONDS: usize = 10;
 
-/// Runs of one short job that the other client submits before, to compare with.
+/// Number of short runs that a well-behaved client submits first, to measure the baseline latency.
 const BEFORE: usize = 5;
 
-/// Legs of the largest matrix, and how many such jobs a run may have.
+/// Maximum number of combinations in a matrix. `JOBS_MAX` is the maximum number of such matrix jobs
+/// in a run.
 const LEGS: usize = 256;
 const JOBS_MAX: usize = 39;
 
-/// How many it has in a story that is short.
+/// Default number of matrix jobs per run, chosen to keep the test short.
 const JOBS: usize = 4;
 
-/// Says far more than waits for one reader, and goes on for as long as the farm is there.
+/// A workflow whose job prints far more output than is buffered for one reader, and then runs until
+/// the farm stops.
 const TALKS: &str = r#"on: push
 jobs:
   talks:
@@ -45,24 +49,25 @@ jobs:
           exec sleep infinity
 "#;
 
-/// Logs and runs that are followed at a time, and not read.
+/// Number of log streams, and of run watches, that the client keeps open without reading them.
 const FOLLOWED: usize = 100;
-/// How soon another one takes the place of the oldest: who leads may change.
+/// Interval at which the client replaces its oldest stream, because the leader may change.
 const ANOTHER: Duration = Duration::from_secs(1);
 
-/// Most memory that a coordinator may take: a state that is as full as it may be. And most of the
-/// disk for all and their origin. Bytes.
+/// Memory limit for a coordinator, in bytes: the size of the largest allowed state. `DISK_MAX`
+/// limits the disk usage of all coordinators and the object store together.
 const MEMORY_MAX: u64 = limits::JOBS_MAX as u64 * limits::JOB_ROW_BYTES_MAX as u64;
 const DISK_MAX: u64 = 8 << 30;
 
-/// By how much the hostile client's threads give way to all others.
+/// Nice value of the hostile client's threads.
 const GIVES_WAY: i32 = 19;
 
-/// How much longer another client's job may wait than before, and what a busy machine adds.
+/// Factor by which another client's job may wait longer than the baseline. `BUSY` is an extra
+/// allowance for a loaded machine.
 const SLOWER: u32 = 3;
 const BUSY: Duration = Duration::from_secs(5);
 
-/// BLAKE3 of the empty `Directory`, which every store has.
+/// BLAKE3 digest of the empty `Directory` message, which every store contains.
 const EMPTY_ROOT: &str = "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262/0";
 
 #[test]
@@ -75,9 +80,10 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     wait_for_lines(&dir.join("talked"), 1);
     let mut before: Vec<_> = (0..BEFORE).map(|_| next_short(&farm, SystemTime::now())).collect();
 
-    // Nobody waits for its end where the test fails.
+    // The runtime is leaked below, so that a failing test does not block on its shutdown.
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // On a machine of its own it would take no processor from the farm.
+    // Lower the client's priority. A real client would run on another machine and take no CPU time
+    // from the farm.
     runtime.enable_all().on_thread_start(|| {
         let _ = rustix::process::nice(GIVES_WAY);
     });
@@ -96,7 +102,8 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     attacks.spawn(fills(channel(), Arc::clone(&tally)));
     attacks.spawn(asks_for_too_much(channel(), Arc::clone(&tally)));
     attacks.spawn(repeats(channel(), Arc::clone(&tally)));
-    // One that is not read leaves room for the others of its connection.
+    // With these flow-control windows, an unread stream does not block the other streams of the
+    // connection.
     let patient = tls::channel_with(&endpoint, Arc::clone(&identity), Windows::PATIENT).unwrap();
     attacks.spawn(reads_nothing(patient, Arc::clone(&tally)));
 
@@ -130,21 +137,21 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     assert!(disk < DISK_MAX, "{disk}");
 }
 
-/// What the hostile client got.
+/// Counts the hostile client's completed actions.
 #[derive(Debug, Default)]
 struct Tally {
-    /// The largest runs that were taken.
+    /// Number of large runs that were accepted.
     large: AtomicU64,
-    /// Runs that are too large, all refused.
+    /// Number of oversized runs, all of which were rejected.
     refused: AtomicU64,
-    /// Requests that were said again and again.
+    /// Number of times that a request was repeated.
     repeated: AtomicU64,
-    /// Logs and runs under way of which something came, and the rest was never taken.
+    /// Number of open pairs of log and run streams of which only the first message was read.
     held: AtomicU64,
 }
 
 impl Tally {
-    /// Whether each was tried with success.
+    /// Returns true once every kind of abuse has been exercised.
     fn has_all(&self) -> bool {
         let all = [&self.large, &self.refused, &self.repeated];
         all.into_iter().all(|count| count.load(Ordering::Relaxed) > 0)
@@ -152,7 +159,7 @@ impl Tally {
     }
 }
 
-/// Submits the largest runs there may be, cancels them, has them retried and cancels them again.
+/// Repeatedly submits a large run, then cancels and retries the run several times.
 async fn fills(channel: Channel, tally: Arc<Tally>) {
     let mut client = client(channel);
     let event = format!("{{\"text\": \"{}\"}}", "x".repeat(1_000_000));
@@ -195,7 +202,8 @@ async fn asks_for_too_much(channel: Channel, tally: Arc<Tally>) {
     }
 }
 
-/// Says one submission again and again, and makes many that differ in nothing but their ids.
+/// Repeats one submission with the same request ID, and also sends many submissions that differ
+/// only in their request IDs.
 async fn repeats(channel: Channel, tally: Arc<Tally>) {
     let mut client = client(channel);
     let small = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}\n";
@@ -211,8 +219,8 @@ async fn repeats(channel: Channel, tally: Arc<Tally>) {
     }
 }
 
-/// Follows the log and the run of the farm's first job, which goes on, again and again, and
-/// takes nothing of them but the first message.
+/// Repeatedly opens log and watch streams for the farm's first run, which is still in progress, and
+/// reads only the first message of each stream.
 async fn reads_nothing(channel: Channel, tally: Arc<Tally>) {
     let mut client = client(channel);
     let mut held = VecDeque::new();
@@ -232,7 +240,7 @@ async fn reads_nothing(channel: Channel, tally: Arc<Tally>) {
     }
 }
 
-/// The answer, once something of it came.
+/// Waits for the first message of a streaming response, and returns the stream.
 async fn first<T>(answer: Result<Response<Streaming<T>>, Status>) -> Result<Streaming<T>, Status> {
     let mut stream = answer?.into_inner();
     let message = stream.message().await?;
@@ -243,13 +251,13 @@ fn client(channel: Channel) -> PipelinesClient<Channel> {
     PipelinesClient::new(channel)
 }
 
-/// Whatever is refused is refused for a reason that a client can act on.
+/// Asserts that any error has a status code that a client can act on.
 fn expected<T>(answer: Result<T, Status>) {
     let Err(status) = answer else { return };
     let known =
         [Code::ResourceExhausted, Code::Unavailable, Code::FailedPrecondition, Code::Aborted];
-    // No answer of the farm's: on a busy machine this client gives way until it loses its connection. That the
-    // coordinator lives is seen at the end.
+    // A transport error is not a response from the farm: on a busy machine, this low-priority
+    // client can lose its connection. The end of the test checks that the coordinator is alive.
     let is_cut_off =
         std::error::Error::source(&status).is_some_and(|it| it.is::<tonic::transport::Error>());
     assert!(known.contains(&status.code()) || is_cut_off, "{status}");
@@ -269,7 +277,7 @@ fn submission(tally: &Tally, what: &str, pipeline: &str) -> v1::SubmitRequest {
     }
 }
 
-/// So many jobs of the largest matrix each.
+/// Returns a workflow with `jobs` jobs, each with the largest allowed matrix.
 fn matrix(jobs: usize) -> String {
     let legs: Vec<String> = (0..LEGS).map(|leg| leg.to_string()).collect();
     let job = |number| {
@@ -287,7 +295,7 @@ fn median(times: &mut [Duration]) -> Duration {
     times[times.len() / 2]
 }
 
-/// What a folder takes of the disk.
+/// Returns the disk usage of a directory, in bytes.
 fn size(folder: &Path) -> u64 {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = entries.filter_map(|entry| {

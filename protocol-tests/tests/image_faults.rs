@@ -1,5 +1,5 @@
-//! The image in sled may be flipped, truncated or gone: the replica sets it aside and
-//! makes the same state again from snapshot and log.
+//! Tests recovery when the state image in sled is corrupted, truncated or missing. The replica
+//! quarantines the image and rebuilds the same state from its snapshot and log.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ fn a_whole_image_is_where_a_start_begins() {
     assert!(!farm.image_was_set_aside());
 }
 
-/// As sled's own threads do for a moment after its handle was dropped.
+/// sled's background threads hold the lock briefly after the database handle is dropped.
 #[test]
 fn an_image_that_is_still_locked_is_waited_for() {
     let farm = Farm::new();
@@ -30,7 +30,7 @@ fn an_image_that_is_still_locked_is_waited_for() {
     let lock = Flock::lock(db, FlockArg::LockExclusive).expect("a lock");
     std::thread::scope(|scope| {
         let opened = scope.spawn(|| farm.open().expect("it is let go").state().chain());
-        // Long enough for it to be met, and not so that anything depends on it.
+        // Give `open` time to reach the lock. The test's result does not depend on this delay.
         std::thread::park_timeout(Duration::from_millis(100));
         drop(lock);
         assert_eq!(opened.join().expect("it opens"), farm.chain);
@@ -102,7 +102,7 @@ fn an_image_ahead_of_the_log_is_refused_since_the_log_has_lost_something() {
     let mut replica = farm.open().expect("nothing is broken");
     grow(&mut replica, "later", 30);
     drop(replica);
-    // The log and the snapshots of before, the image of after.
+    // Restore the old log and snapshots, but keep the newer image.
     for part in ["wal", "snapshots"] {
         fs::remove_dir_all(farm.dir.path().join(part)).expect("it is there");
         copy_dir(&copy.path().join(part), &farm.dir.path().join(part));
@@ -129,8 +129,8 @@ fn a_rotten_snapshot_and_no_image_fall_back_to_the_snapshot_before() {
     assert_eq!(farm.open().expect("the older one is whole").state().chain(), farm.chain);
 }
 
-/// Damages the image of a farm, and wants the same state again, twice: the second start
-/// begins with the image that the first one made.
+/// Damages a replica's image and asserts that the state is recovered. A second restart checks the
+/// image that the recovery wrote.
 fn check(damage: impl FnOnce(&Path)) {
     let mut farm = Farm::new();
     damage(&farm.image());
@@ -142,7 +142,7 @@ fn check(damage: impl FnOnce(&Path)) {
     assert_eq!(farm.open().expect("it starts again").state().chain(), farm.chain);
 }
 
-/// A replica's directory with an image, two snapshots, and a log behind them.
+/// A replica's data directory with an image, two snapshots and later log entries.
 struct Farm {
     dir: tempfile::TempDir,
     chain: [u8; 32],
@@ -181,7 +181,7 @@ impl Farm {
     }
 }
 
-/// Proposes, keeps image and snapshots up to date, and answers the state's hash.
+/// Applies `count` proposals, writing checkpoints and snapshots when due. Returns the state's hash.
 fn grow(replica: &mut StepReplica, prefix: &str, count: usize) -> [u8; 32] {
     for number in 0..count {
         let wave = vec![register(&format!("{prefix}-{number}"), 300)];

@@ -1,5 +1,5 @@
-//! Real processes, really killed: nothing that a replica acknowledged is gone when
-//! it starts again.
+//! Kills a real replica process with SIGKILL, and checks that every acknowledged proposal survives
+//! the restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader};
@@ -8,10 +8,10 @@ use std::process::{Child, Command, Stdio};
 
 use steading_coordinator::replica::sim_fs::Dice;
 
-/// Kills in all.
+/// Total number of kills.
 const KILLS: u64 = 200;
 
-/// Kills that one directory lives through.
+/// Number of kills before the test moves to a new data directory.
 const KILLS_PER_DIR: u64 = 20;
 
 #[test]
@@ -24,7 +24,8 @@ fn nothing_acknowledged_is_lost_in_two_hundred_kills() {
     assert!(acknowledged as u64 > KILLS, "the victims got to work");
 }
 
-/// One directory through its kills; how many proposals were acknowledged.
+/// Repeatedly kills and restarts a replica in one data directory. Returns the number of
+/// acknowledged proposals.
 fn check(seed: u64) -> usize {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut dice = Dice::new(seed);
@@ -33,7 +34,7 @@ fn check(seed: u64) -> usize {
         let mut victim = Victim::start(dir.path(), life);
         let mut have = BTreeSet::new();
         let mut left = dice.below(60);
-        // Some are killed before they are ready: recovery is killed as well.
+        // Kill some processes before they are ready, to interrupt recovery too.
         let ready = life == KILLS_PER_DIR || dice.chance(4, 5);
         let mut complete = false;
         for line in victim.lines(ready) {
@@ -69,7 +70,7 @@ fn check(seed: u64) -> usize {
     acknowledged.len()
 }
 
-/// The process that is killed; killed as well when the test gives up.
+/// The replica process under test. Dropping this value kills the process.
 struct Victim {
     child: Child,
     output: Option<BufReader<std::process::ChildStdout>>,
@@ -87,7 +88,8 @@ impl Victim {
         Self { child, output }
     }
 
-    /// What it says until it is dead; whole lines only. Dead at once unless `ready`.
+    /// Returns the complete lines that the process prints until it exits. If `ready` is false, the
+    /// process is killed first.
     fn lines(&mut self, ready: bool) -> impl Iterator<Item = String> + use<> {
         if !ready {
             self.kill();
@@ -100,7 +102,7 @@ impl Victim {
         })
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL.
     fn kill(&mut self) {
         self.child.kill().expect("a child can be killed");
     }

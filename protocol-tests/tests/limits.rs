@@ -1,4 +1,4 @@
-//! Stories of jobs that want more of the machine than they may have.
+//! Tests jobs that exceed their memory or process limits.
 
 use crate::STEAD;
 use serde_json::Value;
@@ -6,11 +6,11 @@ use steading_agent::limits::Groups;
 use steading_capabilities::skip;
 use steading_protocol_tests::farm::{Farm, Process};
 
-/// Processes of one job.
+/// Maximum number of processes per job.
 const PROCESSES: &str = "64";
 
-/// The last job runs in the same slot after the others, and does not notice that it loses a
-/// process.
+/// A workflow whose jobs exceed their memory limit. The last job runs after the others in the same
+/// slot, and succeeds although one of its processes is killed.
 const HUNGRY: &str = r#"on: push
 jobs:
   eats:
@@ -34,7 +34,8 @@ jobs:
       - run: head -c 500M /dev/zero | tail | wc -c
 "#;
 
-/// Each process starts two, as many as it can; what is left at the end goes on.
+/// A fork bomb in which each process starts two more. Its processes keep running until they are
+/// killed.
 const BOMB: &str = r#"on: push
 jobs:
   bomb:
@@ -90,7 +91,7 @@ fn a_job_that_starts_processes_without_end_harms_nobody_else() {
     assert!(bomb.starts_with("failure") || bomb.starts_with("cancelled"), "{bomb}");
     assert!(state(&farm, "next").starts_with("success, attempt 1 on a1"), "{}", farm.log("a1"));
     assert!(agent.is_running());
-    // It never had to begin anew.
+    // The agent never had to restart.
     let agents = farm.stead(&["agents", "--json", "--coordinator", &farm.endpoint()]);
     let agents: Value = serde_json::from_slice(&agents.stdout).expect("one agent");
     assert_eq!(agents["incarnation"], 1, "{agents}");
@@ -104,7 +105,7 @@ fn agent(farm: &Farm) -> Process {
     farm.spawn("a1", &[&own[..], &limits].concat(), false)
 }
 
-/// What became of a job of the first run.
+/// Returns the state that `stead explain` reports for a job of the first run.
 fn state(farm: &Farm, job: &str) -> String {
     let endpoint = farm.endpoint();
     let told = farm.stead(&["explain", "1", job, "--json", "--coordinator", &endpoint]);

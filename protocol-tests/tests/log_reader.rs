@@ -1,6 +1,8 @@
-//! The reader of the log against damage: every single bit of a small log, and
-//! anything that a fuzzer thinks of. It recovers a torn tail or refuses clearly;
-//! it never panics, and never shows an entry that was not written.
+//! Tests the write-ahead log reader against corruption: every single-bit flip in a small log, and
+//! randomly generated damage.
+//!
+//! The reader must either recover from a torn final write or fail with a clear error. It must never
+//! panic or return an entry that was not written.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +20,8 @@ fn every_single_bit_flip_of_a_sealed_log_is_noticed_or_harmless() {
         for bit in 0..bytes.len() * 8 {
             let outcome = written.open_with(name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
             match outcome {
-                // Behind the last frame, or in the frame that only seals.
+                // The flipped bit lies after the last frame, or in the frame that only seals the
+                // log.
                 Ok(found) => assert_eq!(found.entries, written.entries, "{name} bit {bit}"),
                 Err(error) => assert_clear(&error, name),
             }
@@ -64,8 +67,8 @@ proptest! {
                 content[offset..end].copy_from_slice(&bytes[..end - offset]);
             });
         }
-        // Several regions may be hit, the proofs with the frames, so that entries may be
-        // missing; but what is there was written.
+        // Entries may be missing, because the damage can hit both a frame and the later data that
+        // proves the frame was written. Every returned entry must still be genuine.
         if let Ok((_, found)) = Wal::open(Arc::new(fs), options()) {
             prop_assert!(written.entries.starts_with(&found.entries));
         }
@@ -105,7 +108,7 @@ struct Damage {
 fn damage() -> impl Strategy<Value = Damage> {
     let bytes = prop_oneof![
         proptest::collection::vec(any::<u8>(), 1..64),
-        // Lost sectors and lost pages.
+        // Runs of 0x00 or 0xff simulate lost sectors and pages.
         (1usize..2000).prop_map(|len| vec![0; len]),
         (1usize..2000).prop_map(|len| vec![0xff; len]),
     ];
@@ -116,7 +119,7 @@ fn damage() -> impl Strategy<Value = Damage> {
     })
 }
 
-/// A small log of several segments, and what was written to it.
+/// A small log with several segments, together with the entries that were written to it.
 struct Written {
     fs: SimFs,
     entries: Vec<Record>,

@@ -1,4 +1,5 @@
-//! Agents that die or are broken: their jobs begin again elsewhere.
+//! Tests crashed or misconfigured agents, whose jobs restart on other agents, and leaders that lose
+//! access to their storage.
 
 use crate::STEAD;
 use std::process::Command;
@@ -18,7 +19,8 @@ jobs:
           until [ -e "$GO" ]; do sleep 0.05; done
 "#;
 
-/// The agent dies between an action's main and its post; the tag has moved, and the repository is gone.
+/// The agent dies between an action's main and post steps. Before the retry, the action's tag moves
+/// and its repository is deleted.
 #[test]
 fn a_job_with_actions_begins_again_elsewhere_with_the_same_commits() {
     if !Command::new("node").arg("--version").output().is_ok_and(|said| said.status.success()) {
@@ -75,7 +77,7 @@ fn a_job_with_actions_begins_again_elsewhere_with_the_same_commits() {
     }
 }
 
-/// It fails at once, and so is the only one with room.
+/// A broken agent fails its jobs immediately, so it is always the only agent with a free slot.
 #[test]
 fn a_broken_agent_of_a_full_farm_fails_no_job_and_is_named() {
     let farm = Cluster::start(STEAD, 1, 1, 1);
@@ -126,7 +128,7 @@ fn an_agent_that_cannot_write_takes_no_jobs_until_it_can() {
     let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
     wait_for("the job to wait", || farm.stead(&["explain", &run]).contains("declined"));
     std::fs::remove_file(&tmp).unwrap();
-    // It may have been made anew.
+    // Ignore a failure, because the agent may have recreated the directory.
     let _ = std::fs::rename(&away, &tmp);
     assert_eq!(farm.watch(&run).finish().0, Some(0));
 }
@@ -144,14 +146,14 @@ fn a_leader_that_cannot_write_blobs_hands_over_and_is_named() {
     });
 }
 
-/// Its mount goes; the others have theirs.
+/// Only the leader loses its mount of the object store. The other coordinators keep theirs.
 #[test]
 fn a_leader_without_its_object_store_hands_over_and_is_named() {
     let mut farm = Cluster::start(STEAD, 3, 1, 1);
     let dir = farm.farm().dir().to_owned();
     let (origin, own) = (dir.join("origin"), dir.join("own"));
     assert!(Command::new("cp").arg("-a").args([&origin, &own]).status().unwrap().success());
-    // So that it passes for the same one.
+    // Share the store probe files, so that the copy is accepted as the same object store.
     let _ = std::fs::remove_dir_all(own.join("signs"));
     std::fs::create_dir_all(origin.join("signs")).unwrap();
     std::os::unix::fs::symlink(origin.join("signs"), own.join("signs")).unwrap();
@@ -167,7 +169,7 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     let status = || String::from_utf8_lossy(&farm.output(&["status"]).stdout).into_owned();
     wait_for("status to say so", || status().contains("should not become the leader"));
     assert!(!farm.output(&["cluster", "transfer", "1"]).status.success());
-    // The context names it first.
+    // The context file lists the broken coordinator first, so the client contacts it first.
     let pipeline =
         "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [uses: actions/checkout@v4]}}\n";
     let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
@@ -184,7 +186,8 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     let signed = || std::fs::read_dir(origin.join("signs")).map_or(0, Iterator::count);
     wait_for("all to leave their signs", || signed() == 3);
     farm.terminate(0);
-    // The others may renew theirs meanwhile, which `cp` would complain of.
+    // Ignore the exit status: `cp` fails if the other coordinators replace their probe files during
+    // the copy.
     Command::new("cp").arg("-a").args([&origin, &copy]).status().unwrap();
     let start_on_the_copy = |farm: &mut Cluster| {
         farm.origin.clone_from(&copy);
@@ -193,7 +196,7 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     };
     start_on_the_copy(&mut farm);
     farm.wait_until_whole();
-    // Refused if it knows already.
+    // The transfer is refused if the coordinator has already detected that its store is a copy.
     farm.output(&["cluster", "transfer", "1"]);
 
     let status = |farm: &Cluster| String::from_utf8(farm.output(&["status"]).stdout).unwrap();
@@ -202,20 +205,22 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     assert_eq!(status(&farm).matches("is a copy").count(), 1);
     assert_ne!(farm.leader(), 0);
 
-    // One of the others is away, and the last one starts anew: it is still known who is apart.
+    // With one healthy coordinator down and the other restarted, the status still identifies the
+    // coordinator that uses the copy.
     farm.terminate(2);
     farm.terminate(1);
     farm.start_coordinator(1);
     wait_for("status to name it again", || status(&farm).contains(named));
     assert_eq!(farm.leader(), 1);
-    // Started anew it knows nothing of the one that is away, and sees a tie. Whoever leads tells.
+    // After a restart, coordinator 0 has no information about the stopped coordinator and sees a
+    // tie. Whichever coordinator leads reports the mismatch.
     farm.terminate(0);
     start_on_the_copy(&mut farm);
     wait_for("status to tell of a copy", || status(&farm).contains("is a copy"));
     farm.start_coordinator(2);
     wait_for("it to be outvoted again", || status(&farm).contains(named));
 
-    // It is mended while it runs, as by another mount.
+    // Repair the path while the coordinator is running, as a remount would.
     std::fs::rename(&copy, origin.with_file_name("gone")).unwrap();
     std::os::unix::fs::symlink(&origin, &copy).unwrap();
     wait_for("all to be well", || status(&farm).contains("no problems found"));
@@ -226,7 +231,7 @@ fn an_agent_says_that_it_has_no_node() {
     let farm = Cluster::start(STEAD, 1, 1, 1);
     let _bare = farm.start_agent("bare", 1, &["--actions", "*=/forge", "--node", "/bin/false"]);
     wait_for("the agent", || farm.stead(&["agents"]).contains("bare"));
-    // The other one runs no actions at all.
+    // The farm's other agent has no `--actions` setting and runs no actions.
     let agents = farm.stead(&["agents"]);
     assert_eq!(
         ["(no node)", "(no actions)"].map(|it| agents.matches(it).count()),
@@ -251,7 +256,7 @@ fn an_agent_whose_folder_of_actions_is_not_there_is_the_farms_fault_and_is_named
     check(3, "from the agent's `--actions` does not exist");
     let warning = format!("--actions directory `{}` does not exist", folder.display());
     assert!(farm.farm().log("astray").contains(&warning));
-    // Now the workflow may have a slip in it.
+    // Once the directory exists, a missing action counts as a mistake in the workflow.
     std::fs::create_dir(&folder).unwrap();
     check(1, "cannot fetch `me/act@v1`");
 }

@@ -1,5 +1,7 @@
-//! Stories and house rules of the whole, in one program: its tests share both the time to build it
-//! and the processors.
+//! End-to-end scenario tests and repository checks.
+//!
+//! They are built as one test binary, so that they are linked only once and can all run in
+//! parallel.
 
 mod backup;
 mod bridges;
@@ -40,5 +42,5 @@ mod upkeep;
 mod versions;
 mod wrong_hits;
 
-/// The program of this workspace.
+/// Path of the `stead` binary that is built from this workspace.
 const STEAD: &str = env!("CARGO_BIN_EXE_stead-under-test");

@@ -1,4 +1,5 @@
-//! Stories of more at once than a coordinator has memory for.
+//! Tests that a coordinator limits the memory used by concurrent transfers and by unauthenticated
+//! requests.
 
 use bytes::Bytes;
 use http_body::Frame;
@@ -31,7 +32,8 @@ fn what_is_sent_and_fetched_at_once_beyond_the_budget_all_arrives() {
         let channel = tls::channel(&endpoints[0], joined.identity).unwrap();
         let blobs = Blobs::Remote(RemoteBlobs::new(channel, String::new()));
         let both_ways = |number: u8| {
-            // In a batch, and in a stream.
+            // Alternate between a size that fits a batch request and a size that requires
+            // streaming.
             let bytes = Bytes::from(vec![number; 2 << (20 + number % 2)]);
             let blobs = blobs.clone();
             async move {

@@ -1,6 +1,9 @@
-//! Three coordinators, of which one gets an older copy of its disk back: whatever is stopped
-//! and started in whatever order, what was acknowledged stays, or the group says why it waits.
-//! `STEADING_ORDERS` says in how many of the 36 orders, and `STEADING_ORDERS_FROM` from which on.
+//! Tests coordinators whose data directory is restored from an old copy, duplicated or moved to a
+//! new address.
+//!
+//! In any order of stops and starts, every acknowledged run must survive, or the cluster must
+//! explain why it is waiting. `STEADING_ORDERS` sets how many of the 36 orders are tested, and
+//! `STEADING_ORDERS_FROM` sets the first.
 
 use crate::STEAD;
 use std::path::Path;
@@ -11,11 +14,11 @@ use steading_protocol_tests::cluster::{COORDINATORS, Cluster};
 use steading_protocol_tests::farm::wait_for;
 use steading_protocol_tests::jobs::{number, run_states, short_project};
 
-/// Every order of three.
+/// All permutations of the three coordinators.
 const ORDERS: [[usize; COORDINATORS]; 6] =
     [[0, 2, 1], [0, 1, 2], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
-/// The one whose disk goes back.
+/// Index of the coordinator whose disk is rolled back.
 const OLD: usize = 2;
 
 #[test]
@@ -29,7 +32,8 @@ fn a_disk_that_is_put_back_costs_no_acknowledged_run_in_any_order() {
     }
 }
 
-/// The runbook `old-disk` where two of three went back, and then `lost-quorum` with the survivor.
+/// Follows the `old-disk` runbook after two of three disks were rolled back, and then the
+/// `lost-quorum` runbook on the survivor.
 #[test]
 fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
@@ -85,20 +89,23 @@ fn a_copy_that_is_started_beside_its_original_stops_and_so_does_an_original_besi
         farm.signal(original, Signal::SIGSTOP);
         copy_all(&farm.folder(original), &farm.folder(copy));
         farm.signal(original, Signal::SIGCONT);
-        // The copy lacks it, and would say that its replica has stopped for good.
+        // The copy lacks this run. Without the duplicate check, the copy would report that the
+        // replica has stopped permanently.
         acknowledged.push(farm.submit(&project));
         wait_until_all_hear(&farm, &[original]);
         let said = farm.coordinator_fails(copy, Path::new(STEAD));
         let there = format!("is already running at `{}`", farm.endpoint(original));
         assert!(said.contains(&there), "{said}");
-        // As a service it is started again and again, also while the original is.
+        // A service manager restarts the copy repeatedly, possibly while the original is restarting
+        // too. The copy must keep refusing to start.
         let said = farm.coordinator_fails(copy, Path::new(STEAD));
         assert!(said.contains("refusing to start") && said.contains("second.txt"), "{said}");
         farm.wait_until_whole();
         assert!(farm.member(original).is_object(), "{}", farm.status());
     }
 
-    // One's disk is put into another machine, and the old one comes back with a copy.
+    // A coordinator's disk moves to another machine, and the old machine then restarts with a copy
+    // of that disk.
     let successor = farm.add_place();
     farm.terminate(follower);
     std::fs::rename(farm.folder(follower), farm.folder(successor)).expect("move it");
@@ -116,7 +123,7 @@ fn a_copy_that_is_started_beside_its_original_stops_and_so_does_an_original_besi
     assert!(farm.member(successor).is_object(), "{}", farm.status());
     assert!(knows(&farm, &acknowledged));
 
-    // Where it is all that is left, it can be gone on with.
+    // If a rejected copy is the only data that remains, `stead recover` can still use it.
     let name = format!("c{follower}");
     let recovered = farm.farm().stead(&["recover", "--data-dir", &name, "--i-accept-data-loss"]);
     assert!(recovered.status.success(), "{}", String::from_utf8_lossy(&recovered.stderr));
@@ -134,7 +141,8 @@ fn a_copy_does_not_fall_behind_by_saying_where_it_is() {
     wait_for("it to go on or to stop", || {
         !farm.is_running(copy) || farm.member(copy)["active"] == true
     });
-    // An election may have left an entry meanwhile. Its own announcement must not have.
+    // An election may have added a log entry that the copy lacks. The copy's own address
+    // announcement must not have that effect.
     assert!(farm.is_running(copy) || farm.member(copy).is_null(), "{}", farm.status());
 }
 
@@ -177,7 +185,10 @@ fn copies_of_all_coordinators_do_not_become_a_second_farm_beside_the_first() {
     wait_until_all_hear(&farm, &[0, 1, 2]);
 }
 
-/// Only a leader tells whom it hears, so each of the others leads once. Then who led does again.
+/// Waits until every member is in contact with the coordinators in `numbers`.
+///
+/// Only a leader reports which peers are active, so leadership passes to each member in turn and
+/// ends with the original leader.
 fn wait_until_all_hear(farm: &Cluster, numbers: &[usize]) {
     let members = farm.status()["members"].as_array().cloned().expect("members");
     let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(|it| it["leader"] == true);
@@ -201,7 +212,8 @@ fn coordinators_that_all_come_back_at_new_addresses_find_each_other() {
     farm.log_in();
     wait_for("two addresses to be noted", || (0..2).all(|it| farm.member(it).is_object()));
     assert!(knows(&farm, &[run]));
-    // Nobody looks for it any more.
+    // The other coordinators do not know the third coordinator's new address, so it must contact
+    // them.
     farm.start_coordinator(2);
     wait_for("the third to be heard", || farm.member(2)["active"] == true);
 }

@@ -1,7 +1,8 @@
-//! Stories of processes that lose each other: cut off by the network, stopped, or killed.
+//! Tests coordinators and agents that lose contact because of a network partition, a pause or a
+//! crash.
 //!
-//! Every job says again and again that it is alive, and when: no two attempts at one job
-//! may ever have run at a time. `STEADING_JOBS` says how many there are.
+//! Every job writes timestamped heartbeats, which prove that two attempts of one job never ran at
+//! the same time. `STEADING_JOBS` sets the number of jobs.
 
 use crate::STEAD;
 use std::time::{Duration, Instant, SystemTime};
@@ -15,11 +16,11 @@ use steading_protocol_tests::jobs::{
 };
 use steading_protocol_tests::netns::Network;
 
-/// Jobs that are run through a group that is not whole.
+/// Number of short jobs to run while the cluster is partitioned.
 const PROBES: usize = 3;
 
-/// Elections that a machine without time for anybody may cause in any while as long as this.
-/// Without end they would be several a second.
+/// Maximum number of elections per `ELECTIONS_WHILE`, which allows for an overloaded machine. An
+/// election loop would cause several elections per second.
 const ELECTIONS_MAX: u64 = 3;
 const ELECTIONS_WHILE: Duration = Duration::from_secs(10);
 
@@ -50,7 +51,7 @@ fn a_leader_and_a_follower_that_lost_each_other_do_not_keep_electing() {
     let Some(story) = Story::begin() else { return };
     let leader = story.farm.leader();
     let follower = (leader + 1) % COORDINATORS;
-    // It has heard of no coordinator but this one.
+    // Start an agent that is configured with only this follower's address.
     let endpoint = story.farm.member(follower)["endpoint"].as_str().expect("a place").to_owned();
     let token = story.farm.token(&["--role", "agent"]);
     let lonely = ["agent", "--coordinator", &endpoint, "--data-dir", "lonely", "--name", "lonely"];
@@ -63,7 +64,7 @@ fn a_leader_and_a_follower_that_lost_each_other_do_not_keep_electing() {
     let term = story.term();
     story.network().cut(&format!("c{leader}"), &format!("c{follower}"));
     let moment = Moment::now();
-    // The follower, which knows no leader, says who else there is.
+    // The follower has no leader, so it gives the agent the addresses of the other coordinators.
     let _after = start();
     let run = submit_short(&story.farm, "lonely");
     let found = moment.until(short_started(&story.farm, &run));
@@ -111,8 +112,8 @@ fn an_agent_that_stands_still_has_its_jobs_frozen_before_they_start_elsewhere() 
     story.finish_without(&lost);
 }
 
-/// As on a machine that was suspended. (A supervisor that alone is stopped protects nothing:
-/// its job runs on, and what comes of it is refused.)
+/// Simulates a suspended machine by stopping the agent, its supervisors and its jobs. If only a
+/// supervisor were stopped, its job would keep running and the job's result would be rejected.
 #[test]
 fn jobs_of_a_machine_that_stood_still_do_not_go_on_when_it_is_back() {
     let Some(mut story) = Story::begin() else { return };
@@ -125,7 +126,8 @@ fn jobs_of_a_machine_that_stood_still_do_not_go_on_when_it_is_back() {
     stopped().for_each(|pid| signal(*pid, Signal::SIGSTOP));
     lost.iter().for_each(|job| signal(job.pid, Signal::SIGSTOP));
     story.wait_until_elsewhere(&moment, &lost);
-    // The supervisors alone may let the jobs go on, and must not.
+    // Resume the agent and the supervisors. Only the supervisors can resume the jobs, and they must
+    // not.
     stopped().for_each(|pid| signal(*pid, Signal::SIGCONT));
     story.finish_without(&lost);
 }
@@ -140,8 +142,8 @@ fn the_jobs_of_a_killed_agent_are_gone_before_they_start_elsewhere() {
     story.finish_without(&lost);
 }
 
-/// The old leader and one agent are alone with each other, and the agent's renewals wait
-/// for an answer while another leader gives its jobs away.
+/// The old leader and one agent are partitioned from the rest. The agent's lease renewals stay
+/// unanswered while a new leader reassigns the agent's jobs.
 #[test]
 fn a_leader_that_stood_still_prolongs_no_lease_when_it_goes_on() {
     let Some(story) = Story::begin() else { return };
@@ -158,7 +160,8 @@ fn a_leader_that_stood_still_prolongs_no_lease_when_it_goes_on() {
     story.wait_until_elsewhere(&moment, &lost);
     let (moment, before) = (Moment::now(), story.step_downs(&name));
     story.farm.signal(leader, Signal::SIGCONT);
-    // It has read what the agent said meanwhile, and could ask nobody.
+    // The old leader has now read the agent's queued renewals, but could not confirm its leadership
+    // with any peer.
     story.wait_for_step_down(&name, before);
     println!("the old leader stepped down {:?} after it went on", moment.elapsed());
     let frozen = lost.iter().all(stands_still);
@@ -173,15 +176,15 @@ fn a_leader_that_stood_still_prolongs_no_lease_when_it_goes_on() {
     story.finish_without(&lost);
 }
 
-/// What a test has at hand while its long jobs run.
+/// A farm and the long-running jobs on it.
 struct Story {
     farm: Cluster,
     jobs: LongJobs,
 }
 
 impl Story {
-    /// A farm whose agents are full of long jobs, with room for those of one of them; none
-    /// where this machine has no namespaces.
+    /// Starts a farm with long-running jobs and enough free slots to lose one agent. Returns `None`
+    /// if network namespaces are unavailable.
     fn begin() -> Option<Self> {
         let network = Network::start()?;
         let jobs = running_jobs(2 * AGENTS);
@@ -195,7 +198,7 @@ impl Story {
         self.farm.farm().network().expect("the story began in one")
     }
 
-    /// How many times a coordinator has stopped leading so far.
+    /// Returns how many times a coordinator has stepped down as leader.
     fn step_downs(&self, name: &str) -> usize {
         self.farm.farm().log(name).matches("this coordinator is no longer the leader").count()
     }
@@ -218,7 +221,8 @@ impl Story {
         &self.farm.agents()[number]
     }
 
-    /// Waits until these jobs have started elsewhere, when their processes must not run.
+    /// Waits until the `lost` jobs have restarted on other agents, and asserts that their original
+    /// processes are not running.
     fn wait_until_elsewhere(&self, lost_at: &Moment, lost: &[LongJob]) {
         let wanted = self.jobs.count() + lost.len();
         let mut still = None;
@@ -239,12 +243,13 @@ impl Story {
         }
     }
 
-    /// Lets everything end; every job has started once.
+    /// Lets all jobs finish and asserts that each job started only once.
     fn finish(self) {
         self.jobs.finish(&self.farm);
     }
 
-    /// The same where these were lost and started again: nothing is left of them.
+    /// Asserts that the processes of the `lost` jobs are gone, then lets all jobs finish. Only the
+    /// `lost` jobs may have started twice.
     fn finish_without(self, lost: &[LongJob]) {
         wait_for("the lost processes to be gone", || lost.iter().all(LongJob::is_gone));
         let starts = self.jobs.count() + lost.len();
@@ -252,7 +257,6 @@ impl Story {
     }
 }
 
-/// Stopped, or ended.
 fn stands_still(job: &LongJob) -> bool {
     job.is_gone() || job.is_frozen()
 }
@@ -262,7 +266,7 @@ fn signal(pid: u32, signal: Signal) {
     kill(pid, signal).unwrap_or_else(|error| panic!("{pid}: {error}"));
 }
 
-/// The supervisors that an agent started.
+/// Returns the PIDs of an agent's supervisor processes.
 fn supervisors(agent: u32) -> Vec<u32> {
     let processes = std::fs::read_dir("/proc").expect("read /proc").flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -274,7 +278,7 @@ fn supervisors(agent: u32) -> Vec<u32> {
     own.collect()
 }
 
-/// A moment from which others are counted.
+/// A starting point for measuring durations, on both the monotonic clock and the wall clock.
 struct Moment {
     instant: Instant,
     time: SystemTime,

@@ -1,15 +1,17 @@
-//! The promise that everything else rests on: what was acknowledged survives a power
-//! cut at any write and any sync, with unsynced sectors lost, kept and mixed, and no
-//! such cut makes a replica refuse to start.
+//! Tests the core durability guarantee: every acknowledged proposal survives a power cut at any
+//! write or sync, and the replica can always restart.
+//!
+//! The simulated disk loses, keeps or mixes the sectors that were not synced.
 
 use steading_coordinator::replica::sim_fs::{Dice, Faults, SimFs};
 use steading_coordinator::replica::testkit::{MemStore, StepReplica};
 use steading_protocol_tests::replica_kit::{Acknowledged, register, registered, small_layout};
 
-/// Power cuts in all; `STEADING_POWER_CUTS` asks for more.
+/// Total number of power cuts, unless `STEADING_POWER_CUTS` overrides it.
 const CUTS: u64 = 10_000;
 
-/// Cuts that one disk lives through, so that later ones meet what earlier ones left.
+/// Number of power cuts per simulated disk, so that later cuts encounter the debris of earlier
+/// cuts.
 const CUTS_PER_DISK: u64 = 20;
 
 #[test]
@@ -23,7 +25,7 @@ fn nothing_acknowledged_is_lost_in_ten_thousand_power_cuts() {
         }
     }
     println!("{tally:?}");
-    // The test is worth its name only if cuts hit everything.
+    // The test is meaningful only if power cuts hit every phase.
     assert!(tally.cut_in_open > cuts / 100, "{tally:?}");
     assert!(tally.cut_in_wave > cuts / 10, "{tally:?}");
     assert!(tally.cut_elsewhere > cuts / 100, "{tally:?}");
@@ -62,7 +64,7 @@ fn a_full_disk_stops_the_replica_and_loses_nothing() {
     }
 }
 
-/// What went wrong.
+/// A violation of the durability guarantee.
 #[derive(Debug, thiserror::Error)]
 enum Broken {
     #[error("`{0}` was acknowledged and is lost")]
@@ -73,7 +75,7 @@ enum Broken {
     Invariant(String),
 }
 
-/// What the cuts hit.
+/// Counts of the phases that the power cuts interrupted, and of acknowledged proposals.
 #[derive(Debug, Default)]
 struct Tally {
     cut_in_open: u64,
@@ -82,20 +84,22 @@ struct Tally {
     acknowledged: u64,
 }
 
-/// One disk through all of its power cuts.
+/// Runs one simulated disk through `CUTS_PER_DISK` power cuts.
 fn live(seed: u64, faults: Faults, tally: &mut Tally) -> Result<(), Broken> {
     let mut dice = Dice::new(seed);
     let (fs, store) = (SimFs::new(), MemStore::default());
     let mut acknowledged = Acknowledged::default();
     let mut last = 0;
     for cut in 0..CUTS_PER_DISK {
-        // Faults come once the replica exists, or nothing would ever be acknowledged.
+        // Inject faults only after the replica has been created. Otherwise no proposal would ever
+        // be acknowledged.
         fs.set_faults(if cut == 0 { Faults::default() } else { faults });
-        // Half of the cuts hit soon, so that recovery itself is hit.
+        // Half of the cuts come early, to interrupt recovery itself.
         let reach = if dice.chance(1, 2) { 12 } else { 90 };
         fs.cut_power_after(dice.below(reach));
         life(&fs, &store, &mut dice, &mut acknowledged, &mut last, tally)?;
-        // Sometimes the process is killed first, and what it wrote is still readable.
+        // Sometimes the process is killed before the power cut, so its unsynced writes are still
+        // readable after a restart.
         fs.set_faults(Faults { capacity: None, ..faults });
         if dice.chance(1, 4) && !fs.is_off() {
             fs.kill();
@@ -112,7 +116,7 @@ fn live(seed: u64, faults: Faults, tally: &mut Tally) -> Result<(), Broken> {
     check(&replica, &acknowledged)
 }
 
-/// From a start until the power goes (or the disk fails).
+/// Starts the replica and makes proposals until the power is cut or the disk fails.
 fn life(
     fs: &SimFs,
     store: &MemStore,
@@ -131,10 +135,12 @@ fn life(
         let names: Vec<String> =
             (*last..*last + count).map(|number| format!("n{number}")).collect();
         *last += count;
-        // Few sizes, so that frames of different lives often begin at the same byte.
+        // Use few distinct sizes, so that frames from different restarts often start at the same
+        // offset.
         let bytes = 100 * dice.below(7) as usize;
         let proposals = names.iter().map(|name| register(name, bytes));
-        // One entry or several: these make several frames before one sync.
+        // Propose either one log entry or several. Several entries write several frames before a
+        // single sync.
         let waves: Vec<Vec<_>> = match dice.chance(1, 2) {
             true => vec![proposals.collect()],
             false => proposals.map(|proposal| vec![proposal]).collect(),
@@ -163,7 +169,7 @@ fn life(
     }
 }
 
-/// `None` if the power went, or the disk failed, before it was open.
+/// Opens the replica. Returns `None` if the power was cut or the disk failed during startup.
 fn open(fs: &SimFs, store: &MemStore) -> Result<Option<StepReplica>, Broken> {
     let failures = fs.failures();
     match StepReplica::open(&small_layout(fs), Box::new(store.clone())) {
@@ -180,7 +186,7 @@ fn check(replica: &StepReplica, acknowledged: &Acknowledged) -> Result<(), Broke
     }
 }
 
-/// The image may fail in any way: it is made again.
+/// Corrupts the state image. The replica must tolerate any such damage by rebuilding the image.
 fn damage_image(store: &MemStore, dice: &mut Dice) {
     store.with(|rows| match dice.below(3) {
         0 => rows.clear(),

@@ -1,4 +1,4 @@
-//! A farm from before projects gets them while it works.
+//! Tests a rolling upgrade from a version without projects while the farm is running jobs.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,8 @@ use steading_protocol_tests::farm::wait_for;
 
 use crate::STEAD;
 
-/// Its second job is planned, and fetches what the first one left, when `GATE` is there.
+/// A workflow whose first job waits for the file `GATE`. The second job is planned only then, and
+/// downloads the first job's artifact.
 const PIPELINE: &str = r#"on: push
 jobs:
   first:
@@ -30,8 +31,8 @@ jobs:
         env: {OWN: "${{ secrets.OWN }}", TOKEN: "${{ secrets.TOKEN }}"}
 "#;
 
-/// With `STEADING_BEFORE`, the program of that version is the one that it names. Else it is this one,
-/// which then knows no later feature level.
+/// `STEADING_BEFORE` selects a real binary of the old version. By default, the current binary
+/// imitates that version by limiting its feature level.
 #[test]
 fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_run() {
     let links = tempfile::tempdir().unwrap();
@@ -56,7 +57,7 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
         farm.terminate(number);
         farm.start_coordinator_as(number, new);
         farm.wait_until_whole();
-        // Whichever version leads.
+        // Check with both an old and a new coordinator as the leader.
         for leader in [0, 2] {
             let id = farm.member(leader)["id"].to_string();
             wait_for("it to lead", || {
@@ -79,7 +80,7 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
     farm.stead(&["cluster", "commit-upgrade"]);
     assert_eq!(farm.status()["feature_level"], FEATURE_LEVEL);
 
-    // Nobody lost a right, and a name of before stays one.
+    // Existing permissions and project names survive the upgrade.
     says(&farm, new, "project list", "Acme/Web  run");
     let admin = farm.farm().dir().join("c0/admin.sock");
     let set = "secret set TOKEN --project Acme/Web --from-file web/source.txt";
@@ -91,15 +92,16 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
     );
     says(&farm, new, &format!("{submit} --trust foreign"), "run-3");
 
-    // The agent is still the old one, and the runs end with the blobs that they had. Anybody may have
-    // submitted them: the project's secret is not for them.
+    // The runs from before the upgrade finish on the old agent with their original blobs. They do
+    // not get the project's secret, because any client could have submitted them.
     std::fs::write(&gate, "").unwrap();
     for (run, want) in [("run-1", "own=4 project=0"), ("run-2", "own=0 project=0")] {
         says(&farm, new, &format!("watch {run}"), "success");
         says(&farm, new, &format!("logs {run} second"), &format!("hay HAY {want}"));
         says(&farm, new, &format!("artifacts get {run} --dir {run}"), "made");
     }
-    // What it runs now has the secret, which is masked in the log, and it gets no stranger's job.
+    // New runs on the old agent get the secret, masked in the log. The old agent gets no untrusted
+    // jobs.
     says(&farm, new, &format!("{submit} --wait"), "HAY own=0 project=3");
     says(&farm, new, "explain run-3 first", "no agent was started with `--foreign`");
 }
@@ -122,7 +124,8 @@ fn a_part_is_not_sent_to_a_farm_that_would_run_all_of_its_pipeline() {
     says(&farm, new, &submit, "run-1");
 }
 
-/// The program says so to the client `ada`, or to whom `--coordinator` makes it.
+/// Runs `program` and asserts that its output contains `want`. The command runs as the client `ada`
+/// unless `line` names an admin socket.
 fn says(farm: &Cluster, program: &Path, line: &str, want: &str) {
     let mut words: Vec<&str> = line.split(' ').collect();
     if !line.contains("unix:") {

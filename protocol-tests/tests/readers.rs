@@ -1,4 +1,5 @@
-//! Stories of many who look at a farm and do not leave, on a machine that allows few files.
+//! Tests that many long-lived log readers cannot exhaust a coordinator's file descriptors and lock
+//! out agents or admins.
 
 use crate::STEAD;
 use std::io::{Read as _, Write as _};
@@ -18,14 +19,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
-/// Files that the coordinator may have open.
+/// The coordinator's limit on open files.
 const FILES: usize = 256;
 
-/// Who follows the log of one job, each over a connection of its own.
+/// Number of clients that follow one job's log, each over its own connection.
 const READERS: usize = 300;
 /// How long a client waits for a connection before the test fails.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How soon each asks again that was turned away.
+/// Interval at which a rejected reader retries.
 const RETRY: Duration = Duration::from_secs(1);
 
 #[test]
@@ -68,7 +69,7 @@ fn a_crowd_at_the_socket_leaves_files_for_the_store_and_for_members() {
     let farm = Cluster::start(&with_few_files(programs.path()), 1, 1, 2);
     let socket = farm.folder(0).join("admin.sock");
     let crowd = Vec::from_iter((0..READERS).map(|_| UnixStream::connect(&socket).unwrap()));
-    // Who is let in is greeted.
+    // Wait for the server's HTTP/2 greeting, which shows that the connection was accepted.
     for mut connection in &crowd[..FILES / 4] {
         connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
         connection.read_exact(&mut [0]).unwrap();
@@ -102,7 +103,7 @@ fn readers_that_keep_their_connections_do_not_lock_others_out_of_the_socket() {
     jobs.finish(&farm);
 }
 
-/// How a reader comes.
+/// How a reader connects: over mTLS or through the admin socket.
 #[derive(Clone)]
 enum Way {
     Member(String, Arc<Identity>),
@@ -123,7 +124,7 @@ impl Way {
     }
 }
 
-/// Follows the log of the farm's first job, again and again.
+/// Follows the log of the farm's first job, and reconnects whenever the stream ends or is rejected.
 async fn read(way: Way, came: mpsc::Sender<()>) {
     let request = v1::ReadLogRequest { run_id: 1, job_id: 1, follow: true, ..Default::default() };
     let mut tries = tokio::time::interval(RETRY);
@@ -137,7 +138,8 @@ async fn read(way: Way, came: mpsc::Sender<()>) {
     }
 }
 
-/// The program under test, whose coordinators may have few files open.
+/// Writes a wrapper script for `stead` that limits coordinators to `FILES` open files, and returns
+/// its path.
 fn with_few_files(dir: &Path) -> String {
     let program = dir.join("stead");
     let text = format!(

@@ -1,4 +1,5 @@
-//! Stories of an agent that somebody removes while it works, and of one whose coordinator is.
+//! Tests removing an agent while it runs a job, and finding the farm again after its coordinators
+//! have been replaced.
 
 use crate::STEAD;
 use std::time::Instant;
@@ -28,7 +29,8 @@ fn a_removed_agent_gives_back_its_job_and_is_never_let_in_again() {
         row.is_some_and(|row| row["state"] == "removed" && row["slots_used"] == 0)
     });
 
-    // Its certificate is good for a day, and its token has uses left.
+    // The agent must be rejected although its certificate is valid for a day and its join token has
+    // uses left.
     removed.kill_9();
     let said = String::from_utf8(farm.output(&["allow", "agent/a0"]).stderr).unwrap();
     assert!(said.contains("can rejoin only under a different name"), "{said}");
@@ -47,7 +49,8 @@ fn a_removed_agent_gives_back_its_job_and_is_never_let_in_again() {
     jobs.finish_after(&farm, agents.len());
 }
 
-/// It knows the CA of neither who leads nor who else is left.
+/// The returning coordinator does not know the CA of the only other running coordinator, which is
+/// also the leader.
 #[test]
 fn a_coordinator_that_was_off_while_another_joined_makes_a_majority_with_it() {
     let mut farm = Cluster::without_agents(STEAD, 3);

@@ -1,4 +1,5 @@
-//! Whose results a run finds, through real agents that keep what they had.
+//! Tests which cached results a run may use, depending on its ref, trust level and project. The
+//! real agents keep their local stores between runs.
 
 use std::path::PathBuf;
 
@@ -74,7 +75,7 @@ impl Team {
     fn start() -> Self {
         let farm = Farm::new(STEAD);
         let project = farm.project("web", PIPELINE, &[("input", "the source")]);
-        // What is vouched for is a commit.
+        // A verified run requires a commit.
         for words in ["init -q", "add .", "-c user.name=a -c user.email=a@b commit -qm one"] {
             let mut git = std::process::Command::new("git");
             assert!(
@@ -87,7 +88,7 @@ impl Team {
         team
     }
 
-    /// One after the other, they have the same data.
+    /// Starts an agent. All agents use the same data directory, so only one may run at a time.
     fn agent(&self, name: &str) -> Process {
         let endpoint = self.farm.endpoint();
         let args = [
@@ -104,7 +105,7 @@ impl Team {
         self.farm.spawn(name, &args, false)
     }
 
-    /// How many steps were hits.
+    /// Runs the workflow and returns the number of cache hits.
     fn submit(&self, more: &[&str]) -> u64 {
         let project = self.project.display().to_string();
         let summary = self.stead(

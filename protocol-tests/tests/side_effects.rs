@@ -1,4 +1,4 @@
-//! A job that loses its agent is retried only if that cannot repeat a side effect.
+//! Tests that a job that loses its agent is retried only if the retry cannot repeat a side effect.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The whole farm in virtual time, seed by seed; see `steading_sim`.
+//! Runs `steading_sim`, the deterministic simulation of a whole farm in virtual time, with many
+//! seeds. Also checks that the simulation detects deliberately injected bugs.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -10,28 +11,29 @@ use steading_sim::{
     Focus, Mutation, Options, Report, Seen, Tally, Violation, minimise, run, with_mutation,
 };
 
-/// Seeds and steps of an ordinary test run; `STEADING_SIM_SEEDS`, `STEADING_SIM_STEPS`
-/// and `STEADING_SIM_FIRST` ask for others.
+/// Default number of seeds. `STEADING_SIM_SEEDS` overrides it, `STEADING_SIM_STEPS` overrides
+/// `STEPS`, and `STEADING_SIM_FIRST` sets the first seed.
 const SEEDS: u64 = 200;
 const STEPS: u64 = 2_500;
 
-/// Steps of all seeds that are enough for everything to have happened that is counted, …
+/// Total number of steps, over all seeds, after which every tracked kind of event must have
+/// occurred.
 const STEPS_FOR_EVERYTHING: u64 = 10_000_000;
 
-/// … and what an ordinary run may have missed: a tally that is empty has shown nothing, but
-/// its worlds are short, and some of what is counted needs long ones.
+/// Number of tracked kinds of event that a default-sized test may never reach. Some events occur
+/// only in long simulations.
 const RARE_MAX: usize = 4;
 
-/// Steps in which a bug has to show.
+/// Number of steps within which an injected bug must be detected.
 const BUG_STEPS: u64 = 6_000;
 
-/// Seeds in which it has to, each on its own.
+/// Number of seeds that must each detect an injected bug.
 const BUG_SEEDS: usize = 3;
 
-/// Worlds that are played to cut the faults of a failing one down.
+/// Maximum number of simulations used to shrink the fault list of a failing seed.
 const MINIMISE_TRIES: usize = 60;
 
-/// Failing seeds after which no more are looked for.
+/// Number of failing seeds after which the search stops.
 const FAILURES_MAX: usize = 20;
 
 #[test]
@@ -65,7 +67,7 @@ fn no_seed_breaks_a_promise() {
     assert!(!enough || missing.len() <= rare, "never happened: {missing:?}");
 }
 
-/// Worlds about one thing, in which all these happen.
+/// Runs simulations that concentrate on `focus`, and asserts that every event in `all` occurred.
 fn focused(seeds: u64, focus: Focus, all: &[Seen]) -> Tally {
     let tally = check_seeds(seeds, Some(focus));
     for &seen in all {
@@ -75,7 +77,8 @@ fn focused(seeds: u64, focus: Focus, all: &[Seen]) -> Tally {
     tally
 }
 
-/// Plays so many seeds, or as many as asked for.
+/// Runs `seeds` simulations, or as many as `STEADING_SIM_SEEDS` specifies. Panics with a minimized
+/// example if one fails.
 fn check_seeds(seeds: u64, focus: Option<Focus>) -> Tally {
     let (seeds, steps) = (asked("STEADING_SIM_SEEDS", seeds), asked("STEADING_SIM_STEPS", STEPS));
     let options = |seed| Options { focus, ..Options::new(seed, steps) };
@@ -173,8 +176,8 @@ fn a_call_that_gives_its_group_back_early_is_found() {
     check_found(Mutation::LockGoesEarly, 10);
 }
 
-/// The bug breaks a promise in several of so many seeds, and without it the same seeds
-/// keep all of them.
+/// Asserts that `mutation` violates an invariant in `BUG_SEEDS` of the first `seeds` seeds, and
+/// that those seeds pass without the mutation.
 fn check_found(mutation: Mutation, seeds: u64) {
     let (mut found, mut played) = (Vec::new(), 0);
     for seed in 0..seeds {
@@ -198,7 +201,8 @@ fn check_found(mutation: Mutation, seeds: u64) {
     assert_eq!(found.len(), BUG_SEEDS, "{mutation:?} is found in {found:?} only");
 }
 
-/// Late answers of paused leaders, and late reports, are rare among all other faults.
+/// Returns options that focus on the faults that expose `mutation`. For example, late responses
+/// from paused leaders and late agent reports are otherwise rare.
 fn options_for(mutation: Mutation, seed: u64) -> Options {
     let options = Options::new(seed, BUG_STEPS);
     match mutation {
@@ -220,8 +224,8 @@ fn options_for(mutation: Mutation, seed: u64) -> Options {
 
 type Outcome = Result<Report, Box<Violation>>;
 
-/// Plays the seeds, as many at once as there are processors, each in one thread. In the
-/// order of the seeds; not all of them, if many fail.
+/// Runs the seeds in parallel, with one thread per CPU, and returns their outcomes by seed. Stops
+/// early after `FAILURES_MAX` failures.
 fn play(
     seeds: std::ops::Range<u64>,
     one: impl Fn(u64) -> Outcome + Sync,

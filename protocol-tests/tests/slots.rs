@@ -1,4 +1,5 @@
-//! Stories of what one agent's jobs leave to the next, and to other agents of the machine.
+//! Tests that jobs are isolated from their agent's umask, from processes that earlier jobs left
+//! behind, and from other agents on the machine.
 
 use crate::STEAD;
 use std::path::Path;
@@ -64,7 +65,8 @@ jobs:
     wait_for("the process that hides", || file.exists());
     let hidden = std::fs::read_to_string(file).expect("a number").trim().parse().expect("a number");
 
-    // Nobody is left who could end it: the agent sees nothing of its supervisors' end.
+    // Pause the agent before killing its supervisors, so that nothing is left to clean up the
+    // hidden process.
     agent.signal(Signal::SIGSTOP);
     for supervisor in supervisors_of(agent.pid()) {
         kill(supervisor, Signal::SIGKILL).expect("kill a supervisor");
@@ -95,13 +97,14 @@ jobs:
     known(&farm, "first");
     let _second = in_container(&farm, "second", 0);
     known(&farm, "second");
-    // Its first job, so the first time that a supervisor joins its group.
+    // This is the first agent's first job, so a supervisor joins that agent's cgroup for the first
+    // time.
     let (code, summary) = farm.submit(&farm.project("p", PIPELINE, &[])).finish();
     assert_eq!(code, Some(0), "{summary}\n{}{}", farm.log("submit"), farm.log("first"));
 }
 
-/// An agent that sees no other's processes, as in a container, with a number of its own there that
-/// is above `earlier`.
+/// Starts an agent in its own PID namespace, as in a container. The agent's PID in that namespace
+/// is greater than `earlier`.
 fn in_container(farm: &Farm, name: &str, earlier: u32) -> Process {
     let (stead, endpoint) = (farm.program().display().to_string(), farm.endpoint());
     let start = format!(r#"for i in $(seq {earlier}); do /bin/true; done; "$0" "$@" & wait"#);

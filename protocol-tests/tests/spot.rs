@@ -1,5 +1,4 @@
-//! Stories of machines that are taken away: what ran there is handed back, and runs
-//! elsewhere.
+//! Tests spot preemption: the preempted agent returns its jobs, and the jobs run on other agents.
 
 use crate::STEAD;
 use std::collections::BTreeMap;
@@ -13,15 +12,16 @@ use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Process, wait_for, wait_for_lines};
 use steading_protocol_tests::metadata::Metadata;
 
-/// Jobs that the spot agent runs, and as many that it holds besides.
+/// Number of jobs that the spot agent runs. The agent also holds this many leases on jobs that have
+/// not started.
 const SLOTS: usize = 8;
 const JOBS: usize = 2 * SLOTS;
 
-/// What the agent says of a notice.
+/// The message that an agent logs when it receives a preemption notice.
 const NOTICED: &str = "the machine is about to shut down";
 
-/// The user gives each job one retry, and each fails once by its own fault: after a
-/// preemption that would be too often, if that had used the user's.
+/// A workflow in which each job has one retry and fails once by its own fault. A job would
+/// therefore fail for good if a preemption consumed its retry.
 const PIPELINE: &str = r#"on: push
 x-steading: {spot: prefer, retry: 1}
 jobs:
@@ -76,7 +76,8 @@ fn a_hand_back_survives_the_leader_that_took_it() {
 
     let noticed = now_ns();
     metadata.preempt();
-    // The hand-back is on its way, or was taken just now: then it may be repeated.
+    // Kill the leader while the lease releases are in flight or just committed, so the agent may
+    // have to repeat them.
     wait_for("the agent to notice", || farm.farm().log("s0").contains(NOTICED));
     farm.kill_9(leader);
     story.ends_well(&farm, noticed);
@@ -94,13 +95,14 @@ fn a_hand_back_to_a_leader_that_stands_still_goes_to_the_next_one() {
     let noticed = now_ns();
     metadata.preempt();
     wait_for_lines(&farm.farm().dir().join("started"), SLOTS + 1);
-    // What it was sent before is read by it now, and comes too late.
+    // The resumed leader now reads the requests that were sent while it was paused. They must have
+    // no effect.
     farm.signal(leader, Signal::SIGCONT);
     story.ends_well(&farm, noticed);
 }
 
-/// Eight jobs that run on a spot machine, and eight that wait there for theirs; two other
-/// pools are idle.
+/// A spot agent with eight running jobs and eight leased jobs that wait for a slot. Agents in two
+/// other pools are idle.
 struct Story {
     run: String,
     watch: Process,
@@ -126,7 +128,7 @@ impl Story {
         Self { run, watch, spot, _others: [other, stays] }
     }
 
-    /// Waits until everything runs elsewhere, lets it end, and looks at each job's way.
+    /// Waits until all jobs run on other agents, lets them finish, and checks each job's attempts.
     fn ends_well(mut self, farm: &Cluster, noticed: u64) {
         let lines = wait_for_lines(&farm.farm().dir().join("started"), SLOTS + JOBS);
         let since = |at: u64| at.saturating_sub(noticed) / 1_000_000;
@@ -143,7 +145,8 @@ impl Story {
         let (code, summary) = self.watch.finish();
         assert_eq!(code, Some(0), "{summary}\n{}\n{}", farm.logs(), farm.farm().log("s0"));
 
-        // Who is connected first to a new leader gets the work: to prefer is not to wait.
+        // After a leader change, the first agent to reconnect may get the jobs, because a pool
+        // preference never delays a job.
         let stays = !farm.endpoints().contains(',');
         let is_better_off = |places: &[&str]| match places {
             ["d0"] => true,
@@ -158,13 +161,13 @@ impl Story {
             let places: Vec<&str> = way.iter().map(|(agent, _)| agent.as_str()).collect();
             let back = attempts[0]["ended_ms"].as_u64().expect("a time") * 1_000_000;
             if way[0].0 == "s0" {
-                // It lost a machine, and goes where that cannot happen again.
+                // A job that was preempted while running moves to an on-demand agent.
                 assert!(is_better_off(&places[1..]), "leg {leg}: {places:?}");
                 assert_eq!(classes, [Some("preempted"), Some("user")], "leg {leg}");
                 running.back.push(since(back));
                 running.elsewhere.push(since(way[1].1));
             } else {
-                // Its machine was taken away as well, though it lost nothing but time.
+                // A job that had not started is placed the same way, although it lost no work.
                 assert!(is_better_off(&places), "leg {leg}: {places:?}");
                 assert_eq!(classes, [None, Some("user")], "leg {leg}");
                 unstarted.back.push(since(back));
@@ -178,7 +181,8 @@ impl Story {
     }
 }
 
-/// Milliseconds from the notice.
+/// Milliseconds from the preemption notice until each job was returned, and until each job started
+/// elsewhere.
 #[derive(Default)]
 struct Times {
     back: Vec<u64>,
@@ -196,7 +200,7 @@ impl Times {
     }
 }
 
-/// Every job's first step was executed once in all: later attempts had it from the cache.
+/// Asserts that each job's first step executed only once, because later attempts got a cache hit.
 fn print_lost_work(summary: &str) {
     let summary: Value = serde_json::from_str(summary).expect("a summary");
     let cacheable = &summary["cacheable"];
@@ -204,7 +208,7 @@ fn print_lost_work(summary: &str) {
     let scratch = tempfile::tempdir().expect("make a folder");
     let program = [STEAD.to_owned()];
     if !steading_agent::sandbox::support(&program, scratch.path()).is_enforced() {
-        // What is made without a sandbox stays where it was made.
+        // Results that were produced without a sandbox are not shared with other agents.
         return skip("namespaces", "whether completed steps were lost, without a sandbox");
     }
     assert_eq!(cacheable["hit"], JOBS, "the last attempt executed what an earlier one had");
@@ -220,7 +224,7 @@ fn project(farm: &Cluster) -> PathBuf {
     farm.farm().project("spot", &pipeline, &[("input", "the same for all\n")])
 }
 
-/// How many leases the agent holds; none while it is not connected.
+/// Returns the number of leases that an agent holds, or `None` if the agent is not connected.
 fn used(farm: &Cluster, name: &str) -> Option<u64> {
     let text = farm.stead(&["agents", "--json"]);
     let agents = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -228,7 +232,7 @@ fn used(farm: &Cluster, name: &str) -> Option<u64> {
     named.next()?["slots_used"].as_u64()
 }
 
-/// The earlier attempts of each job, by the job's name.
+/// Returns each job's earlier attempts, keyed by job name.
 pub(crate) fn explain(farm: &Cluster, run: &str) -> BTreeMap<String, Vec<Value>> {
     let text = farm.stead(&["explain", run, "--json"]);
     let jobs = text.lines().map(|line| {

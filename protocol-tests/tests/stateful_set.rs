@@ -1,5 +1,5 @@
-//! What happens to the coordinators of `ops/kubernetes/base` in the years of a cluster. The runbooks
-//! to the letter.
+//! Tests the lifecycle of the coordinator StatefulSet in `ops/kubernetes/base`: scaling, lost
+//! volumes, upgrades and restores. The tests follow the runbooks step by step.
 
 use crate::STEAD;
 use std::fs;
@@ -13,7 +13,7 @@ use steading_core::FEATURE_LEVEL;
 use steading_protocol_tests::farm::{Farm, wait_for, wait_for_lines};
 use steading_protocol_tests::stateful_set::{StatefulSet, volume};
 
-/// The next version, which knows one more feature level.
+/// A binary that imitates the next release by supporting one more feature level.
 const NEXT: &str = env!("CARGO_BIN_EXE_stead-next-under-test");
 
 #[test]
@@ -22,7 +22,8 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
     let Some(mut set) = cold_start() else { return };
     println!("three pods were one farm after {:?}", began.elapsed());
     assert_eq!(clusters(&set), 1);
-    // The leader writes it again, or the two that come later would not find the farm.
+    // The leader must recreate this discovery file, or the two pods that start later cannot find
+    // the farm.
     fs::remove_file(set.farm().dir().join("bucket/discovery/way-in")).unwrap();
     assert_eq!(set.status()["feature_level"], FEATURE_LEVEL, "a new farm waits for nothing");
     let _agent = set.agent("agent");
@@ -33,7 +34,7 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
 
     set.create([3, 4]);
     set.wait_until_whole();
-    // Five can do without two, be it the one that leads.
+    // A cluster of five tolerates the loss of two coordinators, including the leader.
     set.stead(&["cluster", "transfer", &set.member(4)["id"].to_string()]);
     [3, 4].into_iter().for_each(|ordinal| set.lose(ordinal));
     set.wait("another to lead", |set| set.readiness(0) == "ok" && set.member(4)["leader"] == false);
@@ -48,12 +49,13 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
     set.stead(&["cluster", "remove", &fourth]);
     [3, 4].into_iter().for_each(|ordinal| set.lose(ordinal));
     set.wait_until_whole();
-    // Were the two still counted, this would be the end of the majority.
+    // If the two removed coordinators still counted as voters, this loss would break the majority.
     set.lose(2);
     let run = submit(&set, "true");
     wait_for_success(&mut set, &run);
 
-    // Kubernetes keeps the volumes of pods that were scaled away.
+    // Kubernetes keeps a pod's volume after a scale-down, so the new pod starts with a removed
+    // member's data.
     set.create([2, 3]);
     set.wait("a pod on such a volume to end", |set| set.restarts > 0);
     assert!(set.log(3).contains("removed"), "{}", set.log(3));
@@ -73,7 +75,7 @@ fn the_founder_comes_back_first_and_with_an_empty_volume_and_then_another_is_los
     let (cluster, founder) = (set.status()["cluster_id"].clone(), set.member(0)["id"].clone());
     let before = submit(&set, "true");
 
-    // Nobody is there who could tell it of the farm, but the object store.
+    // With all pods down, the empty pod can learn of the existing farm only from the object store.
     (0..3).for_each(|ordinal| set.lose(ordinal));
     set.lose_volume(0);
     set.create([0]);
@@ -84,7 +86,8 @@ fn the_founder_comes_back_first_and_with_an_empty_volume_and_then_another_is_los
 
     set.create([1, 2]);
     let began = Instant::now();
-    // So no budget lets another pod be evicted before.
+    // The pod is ready only once it is a voter, so a disruption budget cannot allow another
+    // eviction too early.
     set.wait("it to be ready", |set| set.readiness(0) == "ok");
     println!("the pod with an empty volume was ready after {:?}", began.elapsed());
     set.lose(2);
@@ -123,7 +126,8 @@ fn an_upgrade_of_all_pods_is_rolled_back_and_one_that_was_committed_is_not() {
     set.wait("all to say what they know", |set| !set.status()["upgrade"].is_null());
     set.stead(&["cluster", "commit-upgrade"]);
     assert_eq!((set.restarts, &set.status()["feature_level"]), (0, &(FEATURE_LEVEL + 1).into()));
-    // The first pod of a rollback never gets ready, so that the other two stay.
+    // After the upgrade is committed, the first rolled-back pod never becomes ready, so Kubernetes
+    // leaves the other two pods alone.
     set.delete(2);
     set.image = STEAD.into();
     set.create([2]);
@@ -147,7 +151,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     set.create(0..3);
     set.wait_until_whole();
 
-    // The store is not mounted: the farm works, and says so.
+    // The backup store is not mounted. The farm keeps working and reports the problem.
     let status = |set: &StatefulSet| String::from_utf8(set.exec(&["status"]).stdout).unwrap();
     set.wait("the backup to be overdue", |set| status(set).contains("no backup has succeeded for"));
     assert!(status(&set).contains("`backups` not found"), "{}", status(&set));
@@ -161,7 +165,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
         all.filter(|path| path.extension().is_some_and(|it| it == "checked")).max()
     };
     set.wait("a backup", |set| status(set).contains("; last backup"));
-    // The next leader goes on, and of one hour only the newest stays.
+    // The next leader continues the backups, and only the newest backup of each hour is kept.
     set.stead(&["cluster", "transfer"]);
     for _ in 0..2 {
         let last = checked().unwrap();
@@ -169,7 +173,8 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     }
     set.wait("older ones to go", |_| fs::read_dir(&folder).unwrap().count() <= 2 * 3);
 
-    // One is left that nobody knows of. Before anybody sees to it, the first pod is back, and tries to join.
+    // One coordinator survives unnoticed. Before the operator intervenes, the first pod restarts
+    // and tries to join.
     (0..2).for_each(|ordinal| set.lose(ordinal));
     (0..2).for_each(|ordinal| set.lose_volume(ordinal));
     set.create([0]);
@@ -191,7 +196,8 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     }
     a_signal_ends_a_restoration_and_nothing_is_left(set.farm());
     assert_eq!(restore("recovery.key"), (true, String::new()));
-    // For a private key that never leaves the service that keeps it.
+    // The backup's key can also be decrypted with standard RSA-OAEP, for a private key that never
+    // leaves a key management service.
     let opened = Command::new("openssl")
         .args(["pkeyutl", "-decrypt", "-pkeyopt", "rsa_padding_mode:oaep"])
         .args(["-pkeyopt", "rsa_oaep_md:sha256", "-inkey", "recovery.key", "-in"])
@@ -207,7 +213,8 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     set.wait_until_whole();
     let _agent = set.agent("agent");
     set.stead(&["cluster", "resume"]);
-    // The old farm may have run the step that has the secret, so the new farm asks first.
+    // The old farm may have run the step that uses the secret, so the new farm requires a manual
+    // retry.
     wait_for_state(&mut set, &run, "cancelled");
     set.stead(&["retry", &run]);
     wait_for_success(&mut set, &run);
@@ -215,7 +222,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     assert!(checked().is_some(), "those of the old one stay");
 }
 
-/// Three pods that were made at the same time, on nothing, and are ready.
+/// Starts three pods simultaneously on empty volumes, and waits until they are ready.
 fn cold_start() -> Option<StatefulSet> {
     let mut set = StatefulSet::new(STEAD)?;
     set.create(0..3);
@@ -224,7 +231,7 @@ fn cold_start() -> Option<StatefulSet> {
     Some(set)
 }
 
-/// `recovery.key` with `recovery.pub`, and `other.key`.
+/// Generates `recovery.key` with its public key `recovery.pub`, and an unrelated `other.key`.
 fn make_keys(dir: &Path) {
     let keys = "for key in other recovery; do
             openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out $key.key || exit
@@ -233,12 +240,12 @@ fn make_keys(dir: &Path) {
     assert!(made.status.success(), "{made:?}");
 }
 
-/// How many farms were founded in the object store.
+/// Returns the number of farms that were created in the object store.
 fn clusters(set: &StatefulSet) -> usize {
     fs::read_dir(set.farm().dir().join("bucket/clusters")).expect("their marks").count()
 }
 
-/// A run of one step, which has the secret `WORD`.
+/// Submits a one-step run with the secret `WORD`.
 fn submit(set: &StatefulSet, script: &str) -> String {
     let pipeline = format!(
         "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      - run: |\n          {script}\n"
@@ -264,7 +271,8 @@ fn figure(metrics: &str, name: &str) -> f64 {
     found.unwrap_or_else(|| panic!("no {name} in\n{metrics}"))
 }
 
-/// It waits for its key, with the folder made in which that would be opened.
+/// Interrupts a restore that has created its temporary directory and is waiting to read its key.
+/// Asserts that the directory is removed.
 fn a_signal_ends_a_restoration_and_nothing_is_left(farm: &Farm) {
     fs::create_dir(farm.dir().join("cut")).expect("a folder");
     let pipe = farm.dir().join("key.pipe");

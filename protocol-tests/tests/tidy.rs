@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Who may import whom among our own crates.
+/// For each workspace crate, the workspace crates that it may depend on.
 const IMPORTS: &[(&str, &[&str])] = &[
     ("steading-base", &[]),
     ("steading-capabilities", &[]),
@@ -37,7 +37,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
 
 const ANY: &[&str] = &["*"];
 
-/// What the pure crates must not even name.
+/// Dependencies that are banned in the crates that perform no I/O.
 const PURE: &[(&str, &[&str])] = &[
     ("steading-model", &["tokio", "prost", "serde", "tracing", "rand"]),
     ("steading-core", &["tokio", "prost", "serde", "tracing", "rand"]),
@@ -113,7 +113,8 @@ fn the_map_names_what_is_there_and_each_folder() {
             assert!(root().join(folder).join(path).exists(), "the map has `{path}` in `{folder}`");
         }
         named += paths.len();
-        // A folder with a file of its name beside it is a part of that.
+        // Only directories with a `mod.rs` must be listed. A directory beside a file of the same
+        // name belongs to that file's entry.
         let inside = std::fs::read_dir(root().join(folder)).expect("it is there").flatten();
         for module in inside.filter(|it| it.path().join("mod.rs").exists()) {
             let name = format!("{}/", module.file_name().display());
@@ -148,7 +149,8 @@ fn unsafe_code_stays_in_its_one_module() {
     assert!(allowed.len() <= 1, "unsafe code in more than one module: {allowed:?}");
 }
 
-/// rustc 1.95 compiles a free `pub async fn`, and all that it calls, into a program that never uses it.
+/// rustc 1.95 compiles a free `pub async fn` and everything that it calls, even into a binary that
+/// never uses the function.
 #[test]
 fn the_unit_tests_of_the_command_line_do_not_compile_every_verb() {
     for path in sources().into_iter().filter(|it| it.starts_with(root().join("ops/cli/src"))) {
@@ -181,7 +183,7 @@ fn packages() -> BTreeMap<String, Package> {
                 .as_array()
                 .expect("a list")
                 .iter()
-                // The tests of any crate may ask for capabilities.
+                // Every crate may have `steading-capabilities` as a dev-dependency.
                 .filter(|it| it["kind"] != "dev" || it["name"] != "steading-capabilities")
                 .map(|dependency| strings(&dependency["name"]))
                 .filter(|name| *name != strings(&package["name"]))
@@ -198,8 +200,8 @@ pub(crate) fn sources() -> Vec<PathBuf> {
 
 /// Every file with this extension that git tracks or would track.
 pub(crate) fn files(extension: &str) -> Vec<PathBuf> {
-    // A snapshot of the source has no `.git`, and may stand in a folder that another
-    // repository ignores: walk it.
+    // Walk the directory if there is no `.git`. A source snapshot has none, and may lie in a
+    // directory that another repository ignores.
     if !root().join(".git").exists() {
         let mut files = Vec::new();
         walk(&root(), extension, &mut files);

@@ -1,4 +1,4 @@
-//! How many bytes cross the network, as the kernel counts them.
+//! Tests that transfers are compressed, by reading the kernel's network byte counters.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ jobs:
 fn sources_logs_and_artifacts_together_are_less_on_the_line_than_the_least_of_them() {
     let Some(network) = Network::start() else { return };
     let farm = Cluster::start_in(Farm::in_network(STEAD, network), 1, 1, 1);
-    // One fits into a batch, the other does not.
+    // The small file fits in a batch request, and the large file must be streamed.
     let small = format!("{}\n", "a test has passed ".repeat(50)).repeat(2_000);
     let large = small.repeat(2);
     let files = [("small", &*small), ("large", &*large)];

@@ -1,5 +1,5 @@
-//! Stories of a farm that is looked after while it works: new versions, new members, full
-//! disks. Runs do not notice. `STEADING_JOBS` says how many jobs run meanwhile.
+//! Tests that runs are unaffected by maintenance: upgrades, leadership transfers, member
+//! replacement and full disks. `STEADING_JOBS` sets the number of running jobs.
 
 use crate::STEAD;
 use std::path::Path;
@@ -12,15 +12,16 @@ use steading_protocol_tests::farm::{Farm, wait_for};
 use steading_protocol_tests::jobs::{Load, LongJobs, running_jobs, short_project};
 use steading_protocol_tests::small_disk::{self, SmallDisk, mount_small};
 
-/// The next version, which knows one more feature level.
+/// A binary that imitates the next release by supporting one more feature level.
 const NEXT: &str = env!("CARGO_BIN_EXE_stead-next-under-test");
 
-/// Jobs that run all the time.
+/// Default number of jobs that run throughout a test.
 const JOBS: usize = 8;
 
-/// A disk that a coordinator can live on, its log's segments and its ballast with it.
+/// Size of a small disk that still holds a coordinator's log segments and its ballast (reserved
+/// space).
 const DISK_BYTES: u64 = 512 << 20;
-/// Free bytes of such a disk that are too few to lead, and enough to go on.
+/// Free space at which a coordinator gives up leadership but keeps running.
 const NEARLY_FULL_BYTES: u64 = 30 << 20;
 
 /// The feature level of this version, and the one that the next version adds.
@@ -30,13 +31,13 @@ const NEXT_LEVEL: u32 = LEVEL + 1;
 #[test]
 fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let (mut farm, jobs, load) = begin();
-    // What a kind of the next level is answered before all know it.
+    // The error for a proposal that needs the next feature level before the upgrade is committed.
     let too_early =
         format!("feature level {NEXT_LEVEL} is not available; the cluster is at level {LEVEL}");
     wait_for("the group to know what its members know", || farm.status()["feature_level"] == LEVEL);
 
     upgrade(&mut farm, 0);
-    // Led by the old version, and by the new one.
+    // Check with both an old and a new coordinator as the leader.
     for leader in [1, 0] {
         transfer(&farm, leader);
         assert_eq!(farm.probe(0), too_early, "{leader} leads");
@@ -47,7 +48,7 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let refused = farm.output(&["cluster", "commit-upgrade"]);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && said.contains("supports only feature level"), "{said}");
-    // Back, for the new one displeased.
+    // Roll one coordinator back to the old version.
     farm.terminate(0);
     farm.start_coordinator(0);
     farm.wait_until_whole();
@@ -67,7 +68,8 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     wait_for("what is new to be accepted", || farm.probe(farm.leader()) == "accepted");
     load.wait_for(&farm, 1);
 
-    // From now on there is no way back: not on the data of a member, and not as a new one.
+    // After the commit, the old version can neither start on a member's data nor join as a new
+    // member.
     let member = (0..COORDINATORS).find(|number| *number != farm.leader()).expect("three");
     farm.terminate(member);
     let said = farm.coordinator_fails(member, Path::new(STEAD));
@@ -88,7 +90,7 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
 fn an_upgrade_is_committed_a_day_later_or_when_it_was_told_to() {
     const DAY_MS: u64 = 24 * 3_600_000;
     let now_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    // A shorter grace counts from the same moment, which outlives the process.
+    // A shorter grace period counts from the original start time, which survives a restart.
     for (setting, grace_ms) in [("--config=grace.json", 3_000), ("--commit-upgrades", 0)] {
         let farm = Farm::new(STEAD);
         let grace = format!(r#"{{"data_dir": "-", "upgrade_grace_ms": {grace_ms}}}"#);
@@ -142,13 +144,13 @@ fn leadership_is_handed_over_under_load() {
 #[test]
 fn members_are_replaced_one_after_another_under_load() {
     let (mut farm, jobs, load) = begin();
-    // The first one stays, for its socket is the admin's.
+    // Coordinator 0 is not replaced, because the test uses its admin socket.
     transfer(&farm, 1);
     for (old, what) in [(2, "a follower"), (1, "the leader")] {
         let id = farm.member(old)["id"].to_string();
         farm.add_coordinator();
         let asked = Instant::now();
-        // Refused as long as the new one is not ready to take its place.
+        // The removal is refused until the replacement coordinator is ready.
         wait_for("the old one to be removed", || {
             farm.output(&["cluster", "remove", &id]).status.success()
         });
@@ -157,9 +159,10 @@ fn members_are_replaced_one_after_another_under_load() {
         farm.wait_until_whole();
         load.wait_for(&farm, 3);
     }
-    // Nobody is left whom agents were told of when they were started.
+    // Log in again to get the new addresses. After the kill below, none of the agents' configured
+    // coordinators is running.
     farm.log_in();
-    // Nor a client under way that knows the old ones only: one ends, and another.
+    // Wait for two submissions, so that no client with only the old addresses is still running.
     load.wait_for(&farm, 2);
     farm.kill_9(0);
     load.wait_for(&farm, 3);
@@ -184,7 +187,7 @@ fn a_leader_whose_disk_runs_full_hands_over_and_comes_back() {
     assert!(farm.is_running(low));
     disks[low].clear();
 
-    // Without a warning, and without what its log holds in advance.
+    // Fill the disk without warning, after removing the space that the log has preallocated.
     let full = farm.leader();
     farm.signal(full, Signal::SIGSTOP);
     disks[full].thin_out(Path::new("replica/wal"));
@@ -196,11 +199,11 @@ fn a_leader_whose_disk_runs_full_hands_over_and_comes_back() {
     load.wait_for(&farm, 1);
     farm.kill_9(full);
     let said = farm.farm().log(&format!("c{full}"));
-    // By the write that failed, or just before one would.
+    // The coordinator stops either on a failed write or just before a write would fail.
     let why = ["No space left on device", "before a write fails"];
     assert!(why.iter().any(|why| said.contains(why)), "{said}");
 
-    // What it kept for this is enough to start with, and then there is room again.
+    // The coordinator's reserved space is enough for a restart. The test then frees the disk.
     farm.start_coordinator(full);
     load.wait_for(&farm, 1);
     disks[full].clear();
@@ -228,7 +231,7 @@ fn a_farm_on_full_disks_takes_nothing_and_finishes_what_it_has() {
     for said in &done.refused {
         assert!(said.contains("disk is nearly full"), "{said}");
     }
-    // Nobody would like to lead, and somebody does.
+    // A leader must be elected even though every coordinator's disk is nearly full.
     let leader = farm.leader();
     farm.kill_9(leader);
     let killed = Instant::now();
@@ -261,15 +264,16 @@ fn status_tells_of_an_agents_full_disk_for_as_long_as_it_is_full_though_no_job_c
     wait_for("all to be well again", || says("no problems found"));
 }
 
-/// A farm with jobs that run, room for one more on each agent, and a client that submits
-/// short ones.
+/// Starts a farm with long-running jobs, one free slot per agent, and a client that keeps
+/// submitting short jobs.
 fn begin() -> (Cluster, LongJobs, Load) {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
     let (jobs, load) = set_to_work(&mut farm);
     (farm, jobs, load)
 }
 
-/// The same, each coordinator on a small disk; none where there cannot be any.
+/// Like `begin`, but puts each coordinator on a small disk. Returns `None` if the test cannot mount
+/// file systems.
 fn begin_on_small_disks() -> Option<(Cluster, Vec<SmallDisk>, LongJobs, Load)> {
     if let Err(why) = small_disk::own_mounts() {
         skip("root", why);
@@ -293,11 +297,11 @@ fn disks(farm: &Cluster) -> Vec<SmallDisk> {
     (0..COORDINATORS).map(|number| SmallDisk::at(&farm.folder(number))).collect()
 }
 
-/// Has this coordinator lead as soon as it can.
+/// Transfers leadership to coordinator `number`, retrying until it leads.
 fn transfer(farm: &Cluster, number: usize) {
     let id = farm.member(number)["id"].to_string();
     wait_for("the lead to be taken", || {
-        // Refused as long as it is not heard of, or leads already.
+        // The command fails while the coordinator is unreachable, or if it is already the leader.
         farm.output(&["cluster", "transfer", &id]);
         farm.leader() == number
     });

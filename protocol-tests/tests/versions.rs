@@ -1,4 +1,4 @@
-//! Stories of agents and coordinators of other versions than each other's.
+//! Tests compatibility between agents and coordinators of different versions.
 
 use crate::STEAD;
 use std::path::Path;
@@ -30,11 +30,11 @@ async fn an_agent_of_the_first_version_works_on() {
         let run = submit(&farm);
         let lease = agent.take_offer().await;
         assert!(agent.renew(lease).await);
-        // It comes back with what it runs, and goes on.
+        // The agent reconnects with its running lease and keeps the lease.
         agent.open(vec![lease]).await;
         assert!(agent.renew(lease).await);
         if last {
-            // What it gives back is offered again.
+            // A released job is offered again.
             let release = v1::ReleaseLeaseRequest {
                 lease: Some(lease),
                 failure_class: v1::FailureClass::Preempted.into(),
@@ -50,7 +50,7 @@ async fn an_agent_of_the_first_version_works_on() {
         }
         wait_for("the run to end", || state(&farm, &run) == "success");
     }
-    // Another start of it: what the first one ran is not left to it.
+    // After the agent restarts, its earlier lease is void and the job is offered again.
     let run = submit(&farm);
     let lost = agent.take_offer().await;
     let mut agent = FirstAgent::connect(channel.clone(), "old", Vec::new()).await;

@@ -1,8 +1,8 @@
-//! What actions gave when they were executed: (scope, action) → `ActionResult`.
+//! The on-disk action cache, which maps a scope and an action digest to an `ActionResult`.
 //!
-//! One small file per entry, under `actions/` beside the blobs. An entry is believed
-//! only while every blob that it names is there: otherwise it goes, and the action is
-//! executed again.
+//! Each entry is one small file under `actions/`, next to the blobs. An entry is valid only while
+//! the store has every blob that the entry references. A lookup deletes an invalid entry and
+//! reports a miss, so the action runs again.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -21,25 +21,26 @@ use crate::origin::OriginError;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeError};
 
-/// Most entries of one of the 256 folders, and so a million in all.
+/// Maximum number of entries in each of the 256 shard directories, or about one million in total.
 const FOLDER_ENTRIES_MAX: usize = 4096;
 
-/// How many of a full folder's entries are kept, in eighths.
+/// Eviction shrinks a full shard directory to this many eighths of its limit.
 const KEEP_EIGHTHS: usize = 7;
 
-/// Largest encoded result, bytes. Bulk belongs into blobs.
+/// Maximum size of an encoded action result. Large outputs belong in blobs.
 pub const RESULT_BYTES_MAX: usize = 3 << 20;
 
-/// Most results that are asked for at once.
+/// Maximum number of actions in one batch lookup.
 pub const FOUND_AT_ONCE: usize = 128;
 
-/// So much is read without asking how large an entry is.
+/// Initial buffer size for reading an entry. The read does not query the file's size first.
 const ENTRY_BYTES_USUAL: usize = 2 << 10;
 
-/// An entry's date on disk is renewed when it is older than this: it orders evictions.
+/// A hit updates an entry's modification time only if that time is older than this interval.
+/// Eviction removes the entries with the oldest modification times first.
 const USE_SAVE: Duration = Duration::from_secs(24 * 3600);
 
-/// Why the action cache could not do it.
+/// An error from the local action cache.
 #[derive(Debug, thiserror::Error)]
 pub enum ActionCacheError {
     #[error(transparent)]
@@ -48,39 +49,40 @@ pub enum ActionCacheError {
     Origin(#[from] OriginError),
     #[error(transparent)]
     Io(#[from] FileError),
-    /// Upload them first.
+    /// The result references blobs that are not in the store. The caller must upload these blobs
+    /// first.
     #[error(
         "the store is missing {} of the blobs that the action result references, including `{}`",
         .0.len(), .0[0]
     )]
     Incomplete(Vec<Digest>),
-    /// The sender's mistake.
+    /// The client sent an invalid result.
     #[error("invalid action result: {0}")]
     Malformed(String),
 }
 
-/// The action cache of a store. Clones share it.
+/// The action cache that belongs to a [`Store`]. Clones share the same cache.
 #[derive(Clone, Debug)]
 pub struct ActionCache {
     shared: Arc<Inner>,
     store: Store,
-    /// Whether an entry is on the disk when it is acknowledged.
+    /// Whether a write syncs the entry to disk before returning.
     syncs: bool,
 }
 
 #[derive(Debug)]
 struct Inner {
     dir: PathBuf,
-    /// Entries per folder, counted when a folder is first written to.
+    /// Number of entries in each shard directory. `None` until the first write to the directory.
     counts: Mutex<Vec<Option<usize>>>,
 }
 
 impl ActionCache {
-    /// Opens the action cache beside the store's blobs.
+    /// Opens the action cache in the store's directory.
     ///
     /// # Errors
     ///
-    /// [`ActionCacheError::Io`] where its folder cannot be made.
+    /// [`ActionCacheError::Io`] if the cache directory cannot be created.
     pub fn open(store: &Store) -> Result<Self, ActionCacheError> {
         let dir = store.dir().join("actions");
         fs::create_dir_all(&dir).map_err(|source| io_error("create", &dir, source))?;
@@ -89,27 +91,29 @@ impl ActionCache {
         Ok(Self { shared, store: store.clone(), syncs: store.is_durable() })
     }
 
-    /// The same cache, with the results and blobs of this space.
+    /// Returns a handle for the results and blobs in the cache namespace `space`.
     pub fn of(&self, space: Space) -> Self {
         Self { shared: Arc::clone(&self.shared), store: self.store.of(space), syncs: self.syncs }
     }
 
-    /// The same cache, but a power cut may take the entries that were lately written this way, or tear them,
-    /// which their checksums tell. For those whose loss costs only time.
+    /// Returns a handle that does not sync entries to disk, for entries that can be recomputed.
+    ///
+    /// A power failure may lose or truncate recent entries. The checksum detects a truncated entry.
     pub(crate) fn unsynced(self) -> Self {
         Self { syncs: false, ..self }
     }
 
-    /// The store that holds what the results name.
+    /// The store that holds the blobs referenced by the results.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// The result of an action, if it is known and every blob that it names is there.
+    /// Looks up an action's result. Returns `None` if there is no entry, or if a referenced blob is
+    /// missing.
     ///
     /// # Errors
     ///
-    /// [`ActionCacheError::Io`] where the disk fails.
+    /// [`ActionCacheError::Io`] on a disk error.
     pub fn get(
         &self,
         scope: &str,
@@ -118,7 +122,8 @@ impl ActionCache {
     ) -> Result<Option<ActionEntry>, ActionCacheError> {
         let path = self.path(scope, function, action);
         let mut bytes = Vec::with_capacity(ENTRY_BYTES_USUAL);
-        // A `File`'s own `read_to_end` first asks for size and position: two system calls of each hit.
+        // `File::read_to_end` queries the file's size and position first. Reading through `take`
+        // saves these two system calls on every hit.
         let read = |file: fs::File| (&file).take(u64::MAX).read_to_end(&mut bytes).map(|_| file);
         let file = if_there(fs::File::open(&path).and_then(read));
         let Some(file) = file.map_err(|source| io_error("read", &path, source))? else {
@@ -140,12 +145,12 @@ impl ActionCache {
             }
             Err(error) => return Err(error),
         }
-        // Only orders evictions: not worth an error.
+        // The modification time only affects eviction order, so a failed update is ignored.
         let _ = note_use(&file);
         Ok(Some(entry))
     }
 
-    /// [`ActionCache::get`] of many, by BLAKE3: those that are known, and small.
+    /// Looks up several BLAKE3 action digests. The response omits misses and large results.
     pub(crate) fn find(
         &self,
         scope: &str,
@@ -159,11 +164,11 @@ impl ActionCache {
         Ok(found)
     }
 
-    /// Remembers the result of an action.
+    /// Stores an action's result.
     ///
     /// # Errors
     ///
-    /// [`ActionCacheError::Incomplete`] where the store lacks a blob that it names.
+    /// [`ActionCacheError::Incomplete`] if the result references a blob that is not in the store.
     pub fn update(
         &self,
         scope: &str,
@@ -180,11 +185,11 @@ impl ActionCache {
         Ok(())
     }
 
-    /// Forgets the result of an action.
+    /// Deletes an action's result.
     ///
     /// # Errors
     ///
-    /// [`ActionCacheError::Io`] where the disk fails.
+    /// [`ActionCacheError::Io`] on a disk error.
     pub fn forget(
         &self,
         scope: &str,
@@ -194,14 +199,14 @@ impl ActionCache {
         self.remove(&self.path(scope, function, action))
     }
 
-    /// The files of all entries, in no order.
+    /// Lists the paths of all entry files, in arbitrary order.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         let folders = list(&self.shared.dir).into_iter();
         let files = folders.flat_map(|(_, folder)| list(&folder));
         files.map(|(_, path)| path).collect()
     }
 
-    /// What one of those files holds; none where it is no entry, or not any more.
+    /// Decodes an entry file. Returns `None` if the file is invalid or has been deleted.
     pub(crate) fn read_file(&self, path: &Path) -> Option<Found> {
         decode_any(&fs::read(path).ok()?).ok()
     }
@@ -223,7 +228,7 @@ impl ActionCache {
         function: DigestFunction,
         result: &reapi::ActionResult,
     ) -> Result<(), ActionCacheError> {
-        // To look is not to want.
+        // An existence check must not count as a use, which would make provisional blobs permanent.
         let store = self.store.on_trial();
         let named = named_blobs(&store, function, result)?;
         let missing = store.missing(function, &named);
@@ -253,13 +258,13 @@ impl ActionCache {
         if_there(fs::remove_file(path)).map(drop).map_err(|source| io_error("remove", path, source))
     }
 
-    /// Counts the new entry, and removes the oldest of its folder if that is full.
+    /// Counts a new entry, and evicts the oldest entries if its shard directory is over the limit.
     fn bound(&self, path: &Path) {
         let Some(folder) = path.parent() else { return };
         let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Ok(slot) = usize::from_str_radix(name, 16) else { return };
         let mut counts = self.shared.counts.lock();
-        // Counting an entry that replaced one only makes the next count come sooner.
+        // An overwritten entry is counted twice. The only effect is an earlier recount.
         let count = match counts[slot] {
             Some(count) => count + 1,
             None => list(folder).len(),
@@ -280,7 +285,7 @@ impl ActionCache {
     }
 }
 
-/// Whether a result is no larger than any may be.
+/// Rejects a result that is larger than [`RESULT_BYTES_MAX`].
 pub(crate) fn check_size(result: &reapi::ActionResult) -> Result<(), ActionCacheError> {
     let size = prost::Message::encoded_len(result);
     if size > RESULT_BYTES_MAX {
@@ -290,8 +295,8 @@ pub(crate) fn check_size(result: &reapi::ActionResult) -> Result<(), ActionCache
     Ok(())
 }
 
-/// The entries of a folder with when they were last used. A file that was left half
-/// written by a killed process counts as an old entry, and goes like one.
+/// Lists a directory's files with their modification times. A partial file left by a killed process
+/// is listed too, so it is eventually evicted like an old entry.
 fn list(folder: &Path) -> Vec<(SystemTime, PathBuf)> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
     entries
@@ -305,8 +310,8 @@ fn note_use(file: &fs::File) -> io::Result<()> {
     if age > USE_SAVE { file.set_modified(SystemTime::now()) } else { Ok(()) }
 }
 
-/// Every blob that a result names, directly or through its trees, whose messages the
-/// store must have.
+/// Lists every blob that a result references, directly or through its output directories. The
+/// directories' `Tree` and `Directory` messages must be in `store`.
 pub(crate) fn named_blobs(
     store: &Store,
     function: DigestFunction,

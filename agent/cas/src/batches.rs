@@ -1,9 +1,12 @@
-//! Things in batches of a bounded weight.
+//! Splits a list of items into batches of bounded total weight.
 
-/// Fewer blobs of one request are an object each in a bucket: a pack takes two requests, one after the other.
+/// Minimum number of blobs in one request for the blobs to be packed together in the object store.
+/// Fewer blobs are stored as separate objects, because writing a pack takes two sequential
+/// requests.
 pub(crate) const PACKED_BLOBS_MIN: usize = 8;
 
-/// Cuts `all` into batches that weigh `weight_max` at most, in their order. What weighs more is a batch alone.
+/// Splits `all` into consecutive batches that each weigh at most `weight_max`. An item that exceeds
+/// the limit gets a batch of its own.
 pub(crate) fn in_batches<T>(
     all: impl IntoIterator<Item = T>,
     weight_max: u64,

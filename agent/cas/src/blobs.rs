@@ -1,4 +1,4 @@
-//! Where blobs are, for whoever does not care: here, at a server, or both.
+//! [`Blobs`], a single interface to blobs in a local store, on a server, or in both places.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use crate::remote::{Peers, RemoteBlobs};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, Entry, Folder, TreeError, TreeSummary};
 
-/// Up to this many bytes are hashed where they are and share a sync with what others put:
-/// hashing them takes less than to change the thread.
+/// Writes up to this total size are hashed on the calling thread and share a disk sync with
+/// concurrent writes. Hashing so few bytes is faster than switching threads.
 const GROUPED_BYTES_MAX: usize = 64 << 10;
 
-/// A source and sink of blobs. Clones share it. Digests are BLAKE3.
+/// A handle for reading and writing blobs by BLAKE3 digest. Clones share the same storage.
 #[derive(Clone, Debug)]
 pub enum Blobs {
-    /// One store, which is also the durable one: the coordinator's own.
+    /// A local store that is also the durable storage, such as the coordinator's own store.
     Local(Store),
-    /// A server, and nothing kept here.
+    /// A server, with no local cache.
     Remote(RemoteBlobs),
-    /// A server, and a store of what was needed from it.
+    /// A server, with a local store as its cache.
     Tiered { local: Store, remote: RemoteBlobs },
 }
 
@@ -32,9 +32,9 @@ pub enum Blobs {
 #[derive(Debug)]
 pub struct FetchedTree {
     pub summary: TreeSummary,
-    /// Each once.
+    /// The digests of the tree's files, without duplicates.
     pub files: Vec<Digest>,
-    /// Keeps them there.
+    /// Protects the tree's blobs from eviction.
     pub pin: Pin,
 }
 
@@ -47,12 +47,13 @@ impl Blobs {
         }
     }
 
-    /// Those of this space and no others, here as at the server. Costs nothing.
+    /// Returns a handle restricted to the cache namespace `space`, both locally and on the server.
+    /// This call is cheap.
     pub fn of(&self, space: Space) -> Self {
         self.by(|store| store.of(space), |remote| remote.of(space))
     }
 
-    /// The same, of which much at once comes from these peers as far as they have it.
+    /// Returns a handle that tries `peers` before the server for large downloads.
     pub fn with_peers(&self, peers: Arc<dyn Peers>) -> Self {
         match self {
             Self::Tiered { local, remote } => {
@@ -62,7 +63,8 @@ impl Blobs {
         }
     }
 
-    /// The same for who cannot do without, and would have a whole job run again: it outlasts a short outage.
+    /// Returns a handle that keeps retrying through a short outage. Use it when a failed transfer
+    /// would force a whole job to run again.
     pub fn insisting(&self) -> Self {
         match self {
             Self::Tiered { local, remote } => {
@@ -72,14 +74,14 @@ impl Blobs {
         }
     }
 
-    /// The same, but what goes through the local store this way stays there while this lives: see
-    /// [`Store::keeping`].
+    /// Returns a handle that pins every local blob it touches until the handle is dropped. See
+    /// [`Store::pinning`].
     pub fn keeping(&self) -> Self {
         self.by(Store::keeping, RemoteBlobs::clone)
     }
 
-    /// The same, but what goes through the local store this way may be taken back: see
-    /// [`Store::on_trial`].
+    /// Returns a handle whose writes to the local store can be rolled back. See
+    /// [`Store::provisional`].
     pub fn on_trial(&self) -> Self {
         self.by(Store::on_trial, RemoteBlobs::clone)
     }
@@ -98,8 +100,8 @@ impl Blobs {
         }
     }
 
-    /// The same, but where there is no server nobody waits for the disk either: see
-    /// [`Store::keeping_unsynced`].
+    /// Like [`Blobs::pinning`], but without a server, large files are not synced to disk. See
+    /// [`Store::pinning_unsynced`].
     pub fn keeping_unsynced(&self) -> Self {
         match self {
             Self::Local(store) => Self::Local(store.keeping_unsynced()),
@@ -114,11 +116,11 @@ impl Blobs {
         }
     }
 
-    /// A blob in memory, verified; none where nobody has it.
+    /// Reads a blob into memory and verifies its digest. Returns `None` if the blob is not found.
     ///
     /// # Errors
     ///
-    /// [`BlobsError::Store`] and [`BlobsError::Remote`].
+    /// [`BlobsError::Store`] or [`BlobsError::Remote`].
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         let digest = *digest;
         if let Some(store) = self.local()
@@ -136,20 +138,20 @@ impl Blobs {
         Ok(bytes)
     }
 
-    /// Puts a blob where it is durable.
+    /// Writes a blob to durable storage.
     ///
     /// # Errors
     ///
-    /// As [`Blobs::get`].
+    /// Same as [`Blobs::get`].
     pub async fn put(&self, bytes: Bytes) -> Result<Digest, BlobsError> {
         Ok(self.put_many(vec![bytes]).await?[0])
     }
 
-    /// Puts blobs where they are durable. The digests come in order.
+    /// Writes blobs to durable storage and returns their digests in input order.
     ///
     /// # Errors
     ///
-    /// As [`Blobs::get`].
+    /// Same as [`Blobs::get`].
     pub async fn put_many(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
         let bytes: usize = blobs.iter().map(Bytes::len).sum();
         if let (Self::Local(store), true) = (self, bytes <= GROUPED_BYTES_MAX) {
@@ -173,11 +175,12 @@ impl Blobs {
         Ok(digests)
     }
 
-    /// Puts a few small blobs where they are durable, at once, and nowhere else. The digests come in order.
+    /// Writes a few small blobs directly to durable storage, without keeping a local copy. Returns
+    /// their digests in input order.
     ///
     /// # Errors
     ///
-    /// As [`Blobs::get`].
+    /// Same as [`Blobs::get`].
     pub async fn put_loose(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
         match self.remote() {
             Some(remote) => remote.put_loose(blobs).await,
@@ -185,11 +188,11 @@ impl Blobs {
         }
     }
 
-    /// Puts a file where it is durable, and nowhere else.
+    /// Writes a file to durable storage, without keeping a local copy.
     ///
     /// # Errors
     ///
-    /// As [`Blobs::get`], and [`BlobsError::Read`] for a file that cannot be read.
+    /// Same as [`Blobs::get`], and [`BlobsError::Read`] if the file cannot be read.
     pub async fn put_file(&self, path: &Path) -> Result<Digest, BlobsError> {
         let path = path.to_owned();
         match self {
@@ -204,11 +207,11 @@ impl Blobs {
         }
     }
 
-    /// Those of the digests that are not where they would be durable.
+    /// Returns the digests that are missing from durable storage.
     ///
     /// # Errors
     ///
-    /// As [`Blobs::get`].
+    /// Same as [`Blobs::get`].
     pub async fn missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         if let Some(remote) = self.remote() {
             return remote.lasting(|| remote.missing(digests)).await;
@@ -217,11 +220,11 @@ impl Blobs {
         Ok(store.lacks(FUNCTION, digests.to_vec()).await)
     }
 
-    /// Brings blobs into the local store, and keeps them there while the guard lives.
+    /// Downloads blobs into the local store, and pins them until the returned guard is dropped.
     ///
     /// # Errors
     ///
-    /// [`BlobsError::Missing`] names those that nobody has.
+    /// [`BlobsError::Missing`] lists the blobs that were not found anywhere.
     pub async fn ensure_local(&self, digests: &[Digest]) -> Result<Pin, BlobsError> {
         let store = self.local().ok_or(BlobsError::NoStore)?;
         let pin = store.pin(FUNCTION, digests);
@@ -242,18 +245,19 @@ impl Blobs {
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
     }
 
-    /// Lets other agents know of a tree that is here, if it is worth their asking.
+    /// Advertises a locally stored tree to other agents, if the tree is large enough to justify a
+    /// peer transfer.
     pub fn announce(&self, tree: &FetchedTree) {
         if let Some(remote) = self.remote() {
             remote.announce(&tree.files, Some(tree.summary.root));
         }
     }
 
-    /// Sends blobs of the local store to where they are durable, those that are not there.
+    /// Uploads blobs from the local store, skipping blobs that durable storage already has.
     ///
     /// # Errors
     ///
-    /// [`BlobsError::Missing`] for what the local store lacks too.
+    /// [`BlobsError::Missing`] if a blob is missing from the local store as well.
     pub async fn upload(&self, digests: &[Digest]) -> Result<(), BlobsError> {
         self.upload_as(digests, None).await
     }
@@ -271,27 +275,27 @@ impl Blobs {
         }
     }
 
-    /// Sends a tree of the local store likewise: its messages and its files.
+    /// Uploads a tree's `Directory` messages and files from the local store.
     ///
     /// # Errors
     ///
-    /// As [`Blobs::upload`].
+    /// Same as [`Blobs::upload`].
     pub async fn upload_tree(&self, root: &Digest) -> Result<(), BlobsError> {
         let (store, root) = (self.local().cloned().ok_or(BlobsError::NoStore)?, *root);
         let blobs = off_thread(move || tree::blobs_below(&store, FUNCTION, &root)).await?;
         self.upload_as(&blobs, Some(root)).await
     }
 
-    /// Brings a tree, its messages and its files, into the local store.
+    /// Downloads a tree's `Directory` messages and files into the local store.
     ///
     /// # Errors
     ///
-    /// As [`Blobs::ensure_local`].
+    /// Same as [`Blobs::ensure_local`].
     pub async fn fetch_tree(&self, root: &Digest) -> Result<FetchedTree, BlobsError> {
         let store = self.local().ok_or(BlobsError::NoStore)?;
         let (mut pins, mut level) = (Vec::new(), vec![*root]);
         let mut seen = std::collections::HashSet::from([*root]);
-        // One question per level of folders; files come in one go at the end.
+        // Fetch the directories with one request per tree level, and then all files together.
         for depth in 0.. {
             if level.is_empty() {
                 break;
@@ -320,8 +324,8 @@ impl Blobs {
     }
 }
 
-/// A tree whose blobs are all in this store already, kept there; none where one is not,
-/// or where the tree is none. Blocks.
+/// Loads and pins a tree from `store`. Returns `None` if the tree is malformed or any of its blobs
+/// is missing. This function blocks.
 pub fn held_tree(store: &Store, root: &Digest) -> Option<(FetchedTree, Folder)> {
     let first = store.pin(FUNCTION, &[*root]);
     let (folder, mut all) = tree::load_with_messages(store, root).ok()?;
@@ -329,12 +333,12 @@ pub fn held_tree(store: &Store, root: &Digest) -> Option<(FetchedTree, Folder)> 
     all.extend(&files);
     let pin = store.pin(FUNCTION, &all);
     drop(first);
-    // Looked at once they are pinned.
+    // Check only after pinning, so that no blob can be evicted after the check.
     let held = store.missing(FUNCTION, &all).is_empty();
     held.then(|| (FetchedTree { summary: summary_of(*root, &folder), files, pin }, folder))
 }
 
-/// Names the folders right below these.
+/// Returns the digests of the immediate subdirectories of the directories in `level`.
 fn folders_below(store: &Store, level: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
     let mut below = Vec::new();
     for digest in level {
@@ -363,7 +367,8 @@ fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
     summary
 }
 
-/// What a server has need not be here too: a full disk does not keep anything from it.
+/// Logs and ignores a failure to cache a blob locally. The local copy is optional, so a full disk
+/// must not fail a transfer.
 fn note_lost_copy(kept: Result<(), StoreError>) {
     if let Err(error) = kept {
         tracing::debug!(%error, "cannot store a local copy of a blob");

@@ -1,4 +1,4 @@
-//! Looking up and writing what actions gave, here or at a server.
+//! [`Actions`], a single interface to a local or remote action cache.
 
 use steading_base::now_ms;
 use steading_base::off_thread;
@@ -17,10 +17,10 @@ use crate::failure::status_passes_soon;
 use crate::hash::FUNCTION;
 use crate::remote::{MESSAGE_BYTES_MAX, Way};
 
-/// Who writes into a cache of this process, as entries have it.
+/// The writer recorded in entries that this process writes to its own action cache.
 const LOCAL: &str = "local";
 
-/// Why the action cache did not answer. Never a reason to fail a job: execute.
+/// A failed action cache request. The caller should run the action instead of failing the job.
 #[derive(Debug, thiserror::Error)]
 pub enum ActionsError {
     #[error(transparent)]
@@ -36,7 +36,7 @@ impl From<tonic::Status> for ActionsError {
 }
 
 impl ActionsError {
-    /// Whether trying again may help: the connection broke, or the server is busy.
+    /// Whether a retry may succeed, for example after a broken connection or a busy server.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Local(_) => false,
@@ -45,7 +45,7 @@ impl ActionsError {
     }
 }
 
-/// An action cache. Clones share it. Digests are BLAKE3.
+/// A local or remote action cache, keyed by BLAKE3 digests. Clones share the same cache.
 #[derive(Clone, Debug)]
 pub enum Actions {
     Local(ActionCache),
@@ -53,7 +53,8 @@ pub enum Actions {
 }
 
 impl Actions {
-    /// The action cache behind this channel, or what chooses one.
+    /// Creates a client for the action cache behind `service`, which is a gRPC channel or a service
+    /// that selects a channel.
     pub fn remote<S>(service: S) -> Self
     where
         S: Service<
@@ -69,7 +70,8 @@ impl Actions {
         Self::Remote(Way::new(service))
     }
 
-    /// That of this space. A server knows the space by the scope.
+    /// Returns a handle for the cache namespace `space`. A remote handle is unchanged, because the
+    /// server derives the namespace from each request's scope.
     pub fn of(&self, space: Space) -> Self {
         match self {
             Self::Local(cache) => Self::Local(cache.of(space)),
@@ -77,12 +79,13 @@ impl Actions {
         }
     }
 
-    /// What the action gave, if the scope (a REAPI instance name) knows it and every
-    /// blob of it is there; and who wrote that, as far as it is told.
+    /// Looks up an action's result in `scope`, a REAPI instance name. Returns `None` if there is no
+    /// entry or a referenced blob is missing. The entry includes its writer if the server reports
+    /// it.
     ///
     /// # Errors
     ///
-    /// [`ActionsError`]: treat it as a miss.
+    /// [`ActionsError`], which the caller should treat as a miss.
     pub async fn get_action_result(
         &self,
         scope: &str,
@@ -91,11 +94,13 @@ impl Actions {
         self.get(scope, FUNCTION, action).await
     }
 
-    /// Results of up to [`FOUND_AT_ONCE`] actions in one call. One that is not among them may be there all the same.
+    /// Looks up at most [`BATCH_LOOKUP_MAX`] actions in one call. An action that is absent from the
+    /// response may still be cached.
     ///
     /// # Errors
     ///
-    /// [`ActionsError`], also from a server of an earlier version: ask for each.
+    /// [`ActionsError`], including from an older server that lacks this call. The caller should
+    /// then look up each action separately.
     pub async fn find_results(
         &self,
         scope: &str,
@@ -144,11 +149,11 @@ impl Actions {
         }
     }
 
-    /// Remembers what the action gave. Its blobs must be durable already.
+    /// Stores an action's result. The blobs that the result references must already be durable.
     ///
     /// # Errors
     ///
-    /// [`ActionsError`]: the next one executes again, no more.
+    /// [`ActionsError`]. The only consequence is that the action runs again next time.
     pub async fn update_action_result(
         &self,
         scope: &str,

@@ -1,8 +1,9 @@
-//! An open folder, below which paths are resolved by the kernel and never lead out.
+//! [`Dir`], an open directory handle. The kernel resolves paths relative to the handle and prevents
+//! them from escaping the directory.
 //!
-//! For folders that somebody else may change at any moment: whoever checks a path and
-//! then uses it again by name can be led elsewhere in between. What is opened here
-//! stays the same folder whatever happens to its name.
+//! Use it for directories that another process may modify at any time. Code that checks a path and
+//! then opens it by name can be redirected between the two steps. A handle refers to the same
+//! directory even after a rename.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
@@ -19,10 +20,10 @@ use rustix::fs::FileType;
 use crate::remove;
 use crate::sys::{self, FileStamp};
 
-/// So deep [`usage`] looks: each level is an open file.
+/// Maximum depth that [`usage`] descends to. Each level holds one open file descriptor.
 const USAGE_DEPTH_MAX: usize = 200;
 
-/// What stands under a name, itself if it is a symbolic link.
+/// The type of a directory entry. Symbolic links are not followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     File,
@@ -31,56 +32,56 @@ pub enum Kind {
     Other,
 }
 
-/// An open folder.
+/// An open directory handle.
 #[derive(Debug)]
 pub struct Dir {
     fd: OwnedFd,
-    /// For messages.
+    /// Used only in messages.
     path: PathBuf,
 }
 
 impl Dir {
-    /// Opens the folder at a path that nobody else can change.
+    /// Opens the directory at `path`, which no untrusted process may be able to modify.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// Any file system error.
     pub fn open(path: &Path) -> io::Result<Self> {
         Ok(Self { fd: sys::open_root(path)?, path: path.to_owned() })
     }
 
-    /// The same for a path whose last name somebody else can change: no link.
+    /// Opens a directory without following a symbolic link in the last path component, which may be
+    /// untrusted.
     ///
     /// # Errors
     ///
-    /// `ELOOP` for a link, and what the file system says.
+    /// `ELOOP` for a symbolic link, or any other file system error.
     pub fn open_itself(path: &Path) -> io::Result<Self> {
         let flags = sys::READ | nix::fcntl::OFlag::O_DIRECTORY;
         let fd = nix::fcntl::open(path, flags, Mode::empty())?;
         Ok(Self { fd, path: path.to_owned() })
     }
 
-    /// A folder that is open already. `path`: for messages.
+    /// Wraps an open directory descriptor. `path` is used only in messages.
     pub fn of(fd: OwnedFd, path: PathBuf) -> Self {
         Self { fd, path }
     }
 
-    /// Opens a folder below this one. Symbolic links are followed as long as they stay
-    /// below it.
+    /// Opens a subdirectory. Symbolic links are followed only if they stay inside this directory.
     ///
     /// # Errors
     ///
-    /// `EXDEV` for a path that leads out, and what the file system says.
+    /// `EXDEV` if the path escapes this directory, or any other file system error.
     pub fn beneath(&self, relative: &Path) -> io::Result<Self> {
         let fd = sys::open_folder_beneath(&self.fd, relative)?;
         Ok(Self { fd, path: self.path.join(relative) })
     }
 
-    /// The same, with what is missing on the way made, for `owner`.
+    /// Opens a subdirectory, creating any missing directories with `owner` as their user and group.
     ///
     /// # Errors
     ///
-    /// As [`Self::beneath`].
+    /// Same as [`Self::beneath`].
     pub fn make_beneath(&self, relative: &Path, owner: Option<(u32, u32)>) -> io::Result<Self> {
         let mut done = PathBuf::new();
         let mut at = self.beneath(Path::new("."))?;
@@ -99,7 +100,8 @@ impl Dir {
             };
             let next = self.beneath(&done)?;
             if made {
-                // By the open folder: its name may stand for something else by now.
+                // Change the owner through the descriptor, because the name may already refer to a
+                // different file.
                 sys::own_new_folder(&next.fd, owner)?;
             }
             at = next;
@@ -107,16 +109,16 @@ impl Dir {
         Ok(Self { fd: at.fd, path: self.path.join(relative) })
     }
 
-    /// Where it was when it was opened.
+    /// The path that the directory had when it was opened.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What is in it, sorted by name.
+    /// Lists the directory's entries, sorted by name.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// Any file system error.
     pub fn entries(&self) -> io::Result<Vec<(OsString, Kind)>> {
         let mut entries = Vec::new();
         for (name, listed) in sys::listing(&self.fd)? {
@@ -125,7 +127,7 @@ impl Dir {
                 FileType::RegularFile => Some(Kind::File),
                 FileType::Directory => Some(Kind::Folder),
                 FileType::Symlink => Some(Kind::Symlink),
-                // None: gone since the listing.
+                // `None` means that the entry was deleted after the listing.
                 _ => self.kind(&name)?,
             };
             entries.extend(kind.map(|kind| (name, kind)));
@@ -134,17 +136,18 @@ impl Dir {
         Ok(entries)
     }
 
-    /// Whether nothing is in it but what has this name. Quick however much is.
+    /// Whether the directory has no entries other than `name`. This is fast even for a large
+    /// directory.
     pub fn has_only(&self, name: &str) -> bool {
         let names = sys::first_names(&self.fd, 2);
         names.is_ok_and(|names| names.iter().all(|(it, _)| it.as_bytes() == name.as_bytes()))
     }
 
-    /// What stands under a name in it; none where nothing does.
+    /// Returns the type of the entry `name`, or `None` if the entry does not exist.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// Any file system error.
     pub fn kind(&self, name: &OsStr) -> io::Result<Option<Kind>> {
         match sys::stat_at(&self.fd, name) {
             Ok(stat) => Ok(Some(match sys::kind(&stat) {
@@ -158,73 +161,77 @@ impl Dir {
         }
     }
 
-    /// Opens a regular file below this folder for reading, through no symbolic link.
+    /// Opens a regular file inside this directory for reading, without following symbolic links.
     ///
     /// # Errors
     ///
-    /// What the file system says; `InvalidInput` for what is no regular file.
+    /// `InvalidInput` if the path is not a regular file, or any file system error.
     pub fn file(&self, relative: &Path) -> io::Result<File> {
-        // Without waiting for the other end of a pipe that took the file's place.
+        // The open is non-blocking, so it does not hang if the file has been replaced by a FIFO.
         regular(sys::open_beneath(&self.fd, relative.as_os_str(), sys::READ)?)
     }
 
-    /// The same, through symbolic links that stay below this folder.
+    /// Like [`Self::file`], but follows symbolic links that stay inside this directory.
     ///
     /// # Errors
     ///
-    /// As [`Self::file`]; `EXDEV` for a link that leads out.
+    /// Same as [`Self::file`], and `EXDEV` if a link escapes this directory.
     pub fn linked_file(&self, relative: &Path) -> io::Result<File> {
         let flags = sys::READ.difference(nix::fcntl::OFlag::O_NOFOLLOW);
         regular(sys::open_linked(&self.fd, relative, flags)?)
     }
 
-    /// Dates it now, and says when that is, in nanoseconds since the Unix epoch: by the clock
-    /// that dates files, behind which the exact one is ahead by up to 10 ms. What is
-    /// written later is never older.
+    /// Sets the directory's modification time to now, and returns that time in nanoseconds since
+    /// the Unix epoch.
+    ///
+    /// The time comes from the kernel's file timestamp clock, which lags the system clock by up to
+    /// 10 ms. Files written later therefore never have an older timestamp.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// Any file system error.
     pub fn touch(&self) -> io::Result<i64> {
         nix::sys::stat::futimens(&self.fd, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW)?;
         Ok(FileStamp::new(&nix::sys::stat::fstat(&self.fd)?).mtime_ns)
     }
 
-    /// A path that leads to this very folder, whatever its names are by now.
+    /// Returns a path that refers to this directory's descriptor, so the path stays valid after a
+    /// rename.
     pub fn place(&self) -> PathBuf {
         sys::path_to(&self.fd)
     }
 
-    /// Removes what stands under a name in it, with all below; nothing there is fine. What is
-    /// mounted there is detached, and keeps its files.
+    /// Recursively removes the entry `name`, if it exists. Mounts inside it are detached, and their
+    /// files are not deleted.
     ///
     /// # Errors
     ///
-    /// What could not be removed.
+    /// The error for an entry that could not be removed.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name).map_err(|_| io::Error::from(Errno::EINVAL))?;
         remove::clear_away(&self.fd, &name)
     }
 
-    /// Removes all that is in it, as [`Self::remove`] does, and lets its owner write to it.
+    /// Removes every entry as [`Self::remove`] does, and makes the directory writable by its owner.
     ///
     /// # Errors
     ///
-    /// The first thing that could not be removed.
+    /// The error for the first entry that could not be removed.
     pub fn clear(&self) -> io::Result<()> {
         let mode = Mode::from_bits_truncate(nix::sys::stat::fstat(&self.fd)?.st_mode);
         if !mode.contains(Mode::S_IRWXU) {
-            // Somebody else's may be open to this process all the same.
+            // Ignore a failure, because a directory owned by another user may still be writable by
+            // this process.
             let _ = nix::sys::stat::fchmod(&self.fd, mode | Mode::S_IRWXU);
         }
         self.clear_but("")
     }
 
-    /// Removes all but what has this name. Its own mode stays.
+    /// Removes every entry except `kept`. The directory's own mode is not changed.
     ///
     /// # Errors
     ///
-    /// As [`Self::clear`].
+    /// Same as [`Self::clear`].
     pub fn clear_but(&self, kept: &str) -> io::Result<()> {
         let mut entries = sys::listing(&self.fd)?;
         entries.retain(|(name, _)| name.as_bytes() != kept.as_bytes());
@@ -243,20 +250,21 @@ impl AsFd for Dir {
     }
 }
 
-/// What a folder takes of its disk with all below it.
+/// The disk usage of a directory tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub bytes: u64,
-    /// Files, folders and links.
+    /// Number of files, directories and symbolic links.
     pub files: u64,
 }
 
-/// Looks at all that is below a path that nobody else can change. What goes or closes itself
-/// meanwhile does not count. Blocks for as long as it takes.
+/// Measures the disk usage of the tree at `path`, which no untrusted process may be able to
+/// replace. Entries that are deleted or become unreadable during the walk are skipped. This
+/// function blocks.
 ///
 /// # Errors
 ///
-/// What the file system says of the folder itself.
+/// Any error from opening `path` itself.
 pub fn usage(path: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
     add_usage(&sys::open_root(path)?, USAGE_DEPTH_MAX, &mut usage);
@@ -266,7 +274,7 @@ pub fn usage(path: &Path) -> io::Result<Usage> {
 fn add_usage(folder: &OwnedFd, depth: usize, usage: &mut Usage) {
     for name in sys::names(folder).unwrap_or_default() {
         let Ok(stat) = sys::stat_at(folder, name.as_c_str()) else { continue };
-        // A file with several names counts for each of them once.
+        // A hard-linked file's size is divided among its links.
         let links = stat.st_nlink.max(1);
         let is_folder = sys::kind(&stat) == SFlag::S_IFDIR;
         let bytes = u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
@@ -289,13 +297,15 @@ fn regular(opened: OwnedFd) -> io::Result<File> {
     Ok(file)
 }
 
-/// Removes what stands at a path with all below it, however deep, and also folders that
-/// their owner may not read. Follows no symbolic link below the path's own folder; what
-/// is not there is removed. What is mounted there is detached, and keeps its files.
+/// Recursively removes `path`, at any depth and including directories that their owner cannot read.
+/// A missing path is not an error.
+///
+/// Symbolic links are followed only in the parent path. Mounts inside the tree are detached, and
+/// their files are not deleted.
 ///
 /// # Errors
 ///
-/// The first thing that could not be removed.
+/// The error for the first entry that could not be removed.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -359,7 +369,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("tree");
         fs::create_dir(&root).unwrap();
-        // As a job makes it, which may go down one folder at a time for ever.
+        // A job can create a tree of unlimited depth in this way, one level at a time.
         let mut at = sys::open_root(&root).unwrap();
         for depth in 0..3_000 {
             nix::sys::stat::mkdirat(&at, "d", Mode::S_IRWXU).unwrap();
@@ -408,7 +418,7 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         assert!(kept.join("file").exists());
 
-        // As a second checkout finds it behind `chmod -R a-w .`.
+        // A second checkout sees this state after `chmod -R a-w .`.
         fs::set_permissions(&kept, fs::Permissions::from_mode(0o555)).unwrap();
         Dir::open(&kept).unwrap().clear().unwrap();
         File::create_new(kept.join("file")).unwrap();
@@ -430,7 +440,8 @@ mod tests {
         assert_eq!(removed.unwrap_err().raw_os_error(), Some(Errno::EPERM as i32));
     }
 
-    /// A folder of this thread's, which modes bind from now on until that is dropped.
+    /// Creates a temporary directory, and makes this thread subject to file permissions until the
+    /// guard is dropped.
     fn without_roots_rights() -> Unprivileged {
         let before = setfsuid(Uid::from_raw(65_534));
         Unprivileged(tempfile::tempdir_in("/tmp").unwrap(), before)

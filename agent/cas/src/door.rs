@@ -1,8 +1,8 @@
 //! The cache proxy: a remote cache for unmodified build tools, which serves each tool's own
 //! protocol on one loopback port. The proxy is backed by this machine's store and by the farm.
 //!
-//! HTTP/1.1 serves the key-value caches of the `keyed` module. HTTP/2 serves the cache services of
-//! the Remote Execution API (REAPI) and the Remote Asset API.
+//! HTTP/1.1 serves the key-value caches of the `http_cache` module. HTTP/2 serves the cache
+//! services of the Remote Execution API (REAPI) and the Remote Asset API.
 //!
 //! # Design
 //!
@@ -55,35 +55,40 @@ use crate::front::{Front, Upstream};
 use crate::server::{Access, Scope, Wish, Writing, services};
 pub use tools::{TOKEN_VARIABLE, TOOLS, Tool, URL_VARIABLE};
 
-/// Connections at once; for another one the oldest goes that is idle, or else the oldest. Bazel has up to a hundred.
+/// Maximum number of open connections. At the limit, a new connection closes the oldest idle
+/// connection, or the oldest connection if none is idle. Bazel opens up to 100.
 const CONNECTIONS_MAX: usize = if cfg!(test) { 32 } else { 512 };
 
-/// How long a request's head may take.
+/// Timeout for reading a request's headers.
 const HEAD_MAX: Duration = Duration::from_secs(30);
 
-/// How long nobody is let in where no more files may be open.
+/// Delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_REST: Duration = Duration::from_millis(100);
 
-/// The scope of all that speak the Remote Execution API: their keys say whose they are.
+/// The scope suffix shared by all REAPI clients. Their action digests already distinguish the
+/// tools.
 const REAPI: &str = "reapi";
 
-/// Who may come in, and to what.
+/// The tokens and permissions of a cache proxy.
 #[derive(Clone, Debug)]
 pub struct Opening {
-    /// Any of them opens it.
+    /// The accepted tokens.
     pub tokens: Vec<String>,
-    /// So do the words of this file, whenever they are written there.
+    /// A file of additional whitespace-separated tokens. Changes to the file take effect
+    /// immediately.
     pub tokens_in: Option<PathBuf>,
-    /// A REAPI instance name, to which `/TOOL` is added.
+    /// A REAPI instance name. The proxy appends `/TOOL` for each tool.
     pub scope: String,
     pub reads: bool,
-    /// How much may go to the farm through it, bytes. Nothing can be put where this is zero.
+    /// Maximum number of bytes that the proxy may upload to the farm. Zero makes the proxy
+    /// read-only.
     pub writes: u64,
-    /// Writes are paused while this has more than one strong reference.
+    /// Writes are paused while this token has more than one strong reference. A caller pauses
+    /// writes by holding a clone.
     pub pauses: Weak<()>,
 }
 
-/// A door. Clones share it.
+/// A cache proxy for build tools. Clones share the same proxy.
 #[derive(Clone, Debug)]
 pub struct Door {
     front: Front,
@@ -103,11 +108,12 @@ struct Lock {
 }
 
 impl Door {
-    /// A door to these blobs, which have a local store, and these results. Blocks for a moment.
+    /// Creates a cache proxy backed by `blobs` and `actions`. `blobs` must have a local store. This
+    /// function blocks briefly.
     ///
     /// # Errors
     ///
-    /// [`ActionCacheError`] where there is no store, or it cannot be written.
+    /// [`ActionCacheError`] if there is no local store, or if the store is not writable.
     pub fn new(
         blobs: &Blobs,
         actions: &Actions,
@@ -118,7 +124,7 @@ impl Door {
         };
         let store = blobs.local().ok_or_else(no_store)?.clone();
         let own = match actions {
-            // A tool waits for each of thousands.
+            // Skip the disk sync, because a build tool waits for each of thousands of writes.
             Actions::Local(own) => own.clone().unsynced(),
             Actions::Remote(_) => ActionCache::open(&store)?,
         };
@@ -133,7 +139,7 @@ impl Door {
         Ok(Self { front: Front::new(store, own, None).before(farm.clone()), farm, lock })
     }
 
-    /// Serves, and sends what is put to the farm, until it is dropped.
+    /// Serves requests and uploads new entries to the farm until the future is dropped.
     pub async fn serve(self, listener: TcpListener) -> Infallible {
         let send = async {
             if let Some(farm) = &self.farm {
@@ -143,14 +149,16 @@ impl Door {
         tokio::join!(self.accept(listener), send).0
     }
 
-    /// Until the farm has what was put, or has refused it. Only while the door is served.
+    /// Waits until the farm has accepted or rejected every pending upload. [`CacheProxy::serve`]
+    /// must be running.
     pub async fn drained(&self) {
         if let Some(farm) = &self.farm {
             farm.drained().await;
         }
     }
 
-    /// It changes where something new goes wrong. None: there is no farm but this machine's store.
+    /// Subscribes to the proxy's statistics. The receiver is notified only when a new error occurs.
+    /// Returns `None` if the proxy uses only this machine's store.
     pub fn fared(&self) -> Option<watch::Receiver<Fared>> {
         self.farm.as_ref().map(|farm| farm.fared.subscribe())
     }
@@ -178,7 +186,8 @@ impl Door {
                 tokio::time::sleep(ACCEPT_REST).await;
                 continue;
             };
-            // Small answers must not wait for an acknowledgement. Best effort.
+            // Disable Nagle's algorithm, so that small responses do not wait for an ACK. A failure
+            // is harmless.
             let _ = stream.set_nodelay(true);
             while connections.try_join_next().is_some() {}
             open.retain(|(connection, _)| !connection.is_finished());
@@ -187,7 +196,8 @@ impl Door {
                 open.remove(idle.unwrap_or(0)).inspect(|(connection, _)| connection.abort());
             }
             let (door, routes, server) = (self.clone(), routes.clone(), server.clone());
-            // Held by the connection, and by each request until the last frame of its answer is in a buffer.
+            // The reference count shows whether the connection is idle. The connection holds one
+            // reference, and each request holds another until its last response frame is buffered.
             let used = Arc::new(());
             let uses = Arc::downgrade(&used);
             let answer = hyper::service::service_fn(move |request| {
@@ -215,7 +225,8 @@ impl Door {
             true => routes.oneshot(request).await?,
             false => self.answer_keyed(request).await,
         };
-        // Unlike `map_frame` it leaves the body its length.
+        // Attach the reference with `map_err`, because `map_frame` would discard the body's known
+        // length.
         let hold = move |error| {
             let _used = &used;
             error

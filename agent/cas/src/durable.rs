@@ -1,7 +1,8 @@
-//! Many files and folders made durable, without waiting for what others have written.
+//! Syncs many files and directories to disk without waiting for other processes' writes.
 //!
-//! One `syncfs` is cheaper than a sync of each, but it also writes out all that builds on the same file system
-//! have left in memory: gigabytes, most of which would have been removed before they reached the disk.
+//! One `syncfs` is cheaper than an `fsync` per file, but it also flushes the dirty pages of every
+//! build on the same file system. Those pages can amount to gigabytes, mostly of files that would
+//! have been deleted before reaching the disk.
 
 use std::os::fd::OwnedFd;
 
@@ -12,24 +13,25 @@ use nix::unistd::{fsync, syncfs};
 
 use crate::threads;
 
-/// Fewer are always synced one by one.
+/// Minimum number of paths for using `syncfs`. Fewer paths are always synced individually.
 pub(crate) const MANY: usize = 8;
 
-/// What a disk writes in the time that one more file's sync takes, bytes; roughly.
+/// Approximate number of bytes that a disk can write in the time of one additional `fsync`.
 const SYNC_BYTES: u64 = 128 << 10;
 
-/// Syncs under way at once, which share the journal's commits and the disk's flushes, and how many a thread
-/// takes at a time.
+/// The number of concurrent `fsync` calls, and the number of paths that a thread takes at a time.
+/// Concurrent calls share journal commits and disk flushes.
 const SYNCS: (usize, usize) = (8, 4);
 
-/// Syncs the files or folders at these paths below a folder. `bytes`: how much was written to them.
+/// Syncs the files or directories at `paths`, which are relative to `directory`. `bytes` is the
+/// total amount written to them.
 pub(crate) fn sync(folder: &OwnedFd, paths: &[&str], bytes: u64) -> Result<(), Errno> {
     let meminfo = || std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let at_once = paths.len() >= MANY && is_quiet(&meminfo(), paths.len(), bytes);
     if at_once || !sync_each(folder, paths)? { syncfs(folder) } else { Ok(()) }
 }
 
-/// Whether all that the machine has yet to write takes less time than so many syncs.
+/// Whether flushing all of the machine's dirty pages would be faster than `count` individual syncs.
 fn is_quiet(meminfo: &str, count: usize, bytes: u64) -> bool {
     let kib = |name| {
         let value = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
@@ -39,7 +41,8 @@ fn is_quiet(meminfo: &str, count: usize, bytes: u64) -> bool {
     unwritten.is_some_and(|kib| kib <= (bytes + count as u64 * SYNC_BYTES) >> 10)
 }
 
-/// False where one of them cannot be opened, as for want of descriptors.
+/// Syncs each path. Returns false if a path cannot be opened, for example for lack of file
+/// descriptors.
 fn sync_each(folder: &OwnedFd, paths: &[&str]) -> Result<bool, Errno> {
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     let one = |path: &&str| match openat(folder, *path, flags, Mode::empty()) {
@@ -49,7 +52,7 @@ fn sync_each(folder: &OwnedFd, paths: &[&str]) -> Result<bool, Errno> {
     threads::map(paths, SYNCS, one).into_iter().try_fold(true, |all, one| Ok(one? && all))
 }
 
-/// Those that a relative path leads through, from the nearest up to `.`.
+/// Iterates over the ancestors of a relative path, from its parent up to `.`.
 pub(crate) fn folders_above(path: &str) -> impl Iterator<Item = &str> {
     path.rmatch_indices('/').map(|(at, _)| &path[..at]).chain(["."])
 }

@@ -1,4 +1,5 @@
-//! An entry of the action cache, and its bytes: on a disk as in the origin.
+//! An action cache entry and its binary encoding, which is the same on disk and in the object
+//! store.
 
 mod answers;
 
@@ -6,21 +7,23 @@ use steading_model::codec::{Decode, DecodeError, Encode, Reader as Decoder, enco
 use steading_model::{Digest, DigestFunction, RunId, Space};
 use steading_proto::reapi;
 
-/// First bytes of an entry's file; the last one is the version.
+/// The first bytes of an encoded entry. The last byte is the format version.
 const MAGIC: &[u8; 8] = b"stactn\0\x01";
 
-/// An entry with where it came from.
+/// An action result with its provenance.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ActionEntry {
     pub result: reapi::ActionResult,
-    /// Who wrote it, `ROLE/ID` as their certificate says; `local` within one process, empty
-    /// where nobody asked.
+    /// The writer's `ROLE/ID` from its certificate. The value is `local` for an in-process write,
+    /// and empty if the writer was not authenticated.
     pub writer: String,
-    /// Milliseconds since the Unix epoch.
+    /// Time of the write, in milliseconds since the Unix epoch.
     pub written_ms: u64,
-    /// Whose job held the claim on the action. This and the next are kept in projects only.
+    /// The run whose job held the claim on the action. This field and `isolation` are stored only
+    /// in project namespaces.
     pub run: Option<RunId>,
-    /// The action's `isolation` property; empty where it has none, or was not at hand.
+    /// The action's `isolation` property. Empty if the action has no such property or was not
+    /// available when the entry was written.
     pub isolation: String,
 }
 
@@ -37,7 +40,8 @@ pub(crate) fn encode(
     entry.writer.encode(&mut out);
     entry.written_ms.encode(&mut out);
     encode_bytes(&mut out, &prost::Message::encode_to_vec(&entry.result));
-    // What an earlier version reads is written as it would.
+    // Entries in the default namespace omit these fields, so that older versions can still read
+    // them.
     if space != Space::UNDIVIDED {
         space.number().encode(&mut out);
         entry.run.encode(&mut out);
@@ -62,7 +66,7 @@ pub(crate) fn decode(
     Ok(found.entry)
 }
 
-/// An entry with the action that it is of.
+/// A decoded entry together with its key.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) space: Space,

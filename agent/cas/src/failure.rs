@@ -1,4 +1,4 @@
-//! Why blobs could not be had or kept, and whether another try may help.
+//! Errors from blob transfers, and their classification as retryable or permanent.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use crate::origin::OriginError;
 use crate::store::StoreError;
 use crate::tree::TreeError;
 
-/// Why blobs could not be had or kept.
+/// An error from reading or writing blobs.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobsError {
     #[error(transparent)]
@@ -19,7 +19,7 @@ pub enum BlobsError {
     Origin(#[from] OriginError),
     #[error(transparent)]
     Tree(#[from] TreeError),
-    /// Gone everywhere: whatever made them has to make them again.
+    /// The blobs were not found anywhere, so they must be produced again.
     #[error(
         "the farm is missing {} of the required blobs (evicted, lost or corrupt), including `{}`; \
          submit the run again", .0.len(), .0[0]
@@ -35,12 +35,12 @@ pub enum BlobsError {
     Convert(#[from] ConvertError),
     #[error("cannot read a blob")]
     Read(#[source] io::Error),
-    /// The caller's mistake.
+    /// The caller requested a download through a handle that has no local store.
     #[error("cannot download blobs without a local blob store")]
     NoStore,
 }
 
-/// What came over the wire has no cause.
+/// Describes the origin of an error status. A status received from the server has no source error.
 fn who_says(status: &tonic::Status) -> &'static str {
     match std::error::Error::source(status) {
         Some(_) => "the connection to the coordinator failed",
@@ -55,7 +55,7 @@ impl From<tonic::Status> for BlobsError {
 }
 
 impl BlobsError {
-    /// Whether trying again may help: the connection broke, or the server is busy.
+    /// Whether a retry may succeed, for example after a broken connection or a busy server.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Remote(status) => status_is_transient(status),
@@ -64,7 +64,8 @@ impl BlobsError {
         }
     }
 
-    /// The same for who can do without: not where the server's store is full or fails.
+    /// Like [`BlobsError::is_transient`], but false if the server's storage is full or failing.
+    /// This suits callers that can proceed without the blobs.
     pub fn passes_soon(&self) -> bool {
         match self {
             Self::Remote(status) => status_passes_soon(status),
@@ -73,31 +74,31 @@ impl BlobsError {
     }
 }
 
-/// In the metadata of a status: the server is there, and where it keeps things is full or fails.
+/// Status metadata key indicating that the server is reachable but its storage is full or failing.
 pub(crate) const OUT_OF_ORDER: &str = "steading-out-of-order";
 
-/// Whether it will go well without an operator.
+/// Whether the error is likely to clear without an operator's intervention.
 pub(crate) fn status_passes_soon(status: &tonic::Status) -> bool {
     status_is_transient(status) && !is_out_of_order(status)
 }
 
-/// Whether the server's store is full or fails.
+/// Whether the server's storage is full or failing.
 pub(crate) fn is_out_of_order(status: &tonic::Status) -> bool {
     status.metadata().contains_key(OUT_OF_ORDER)
 }
 
-/// Whether the same request may go well a little later.
+/// Whether the same request may succeed a little later.
 pub(crate) fn status_is_transient(status: &tonic::Status) -> bool {
-    // The last: the server found its copy corrupt, and has dropped it.
+    // `DataLoss` means that the server found its copy corrupt and deleted it.
     let passes = [Code::Aborted, Code::DeadlineExceeded, Code::ResourceExhausted, Code::DataLoss];
     is_away(status) || passes.contains(&status.code())
 }
 
-/// Whether nobody was there to answer.
+/// Whether the server was unreachable or the connection broke.
 pub(crate) fn is_away(status: &tonic::Status) -> bool {
     match status.code() {
         Code::Unavailable | Code::Unknown | Code::Cancelled => true,
-        // The connection's own words, where a coordinator ended in the middle of an answer.
+        // h2 reports this error when a coordinator stops in the middle of a response.
         Code::Internal => status.message().contains("h2 protocol error"),
         _ => false,
     }

@@ -1,11 +1,11 @@
 //! The tiered store that a coordinator serves: its local store in front of the object store
-//! (`origin`) that all coordinators share.
+//! (`DurableStore`) that all coordinators share.
 //!
 //! With an object store, the local store is a bounded cache that may lose any blob, so the local
 //! store is not synced to disk. A write is acknowledged only when it is durable in the object
 //! store. Without an object store, the local store holds the only copy and is synced.
 //!
-//! A blob that is larger than the whole local store bypasses it; see `Front::bypass_for`.
+//! A blob that is larger than the whole local store bypasses it; see `TieredStore::bypass_for`.
 //!
 //! The cache proxy uses the same type, with the machine's store in front of the farm. See the
 //! `upstream` module.
@@ -36,11 +36,12 @@ pub use file::BlobFile;
 pub use upstream::Fared;
 pub(crate) use upstream::Upstream;
 
-/// A store in front of the origin. Clones share it.
+/// A local store, optionally backed by the shared object store or by a farm. Clones share the same
+/// storage.
 #[derive(Clone, Debug)]
 pub struct Front {
     store: Store,
-    /// Used where there is no shared origin.
+    /// The on-disk action cache. Used only when there is no shared object store.
     actions: ActionCache,
     shared: Option<Shared>,
     farm: Option<Arc<Upstream>>,
@@ -53,29 +54,32 @@ struct Shared {
 }
 
 impl Front {
-    /// This store, which is the origin itself unless there is a shared one.
+    /// Creates a tiered store. Without an object store, `store` is the durable storage.
     pub fn new(store: Store, actions: ActionCache, origin: Option<Origin>) -> Self {
         origin.iter().for_each(|origin| origin.keep_indexes_in(store.dir()));
         let shared = origin.map(|origin| Shared { origin, entries: Arc::default() });
         Self { store, actions, shared, farm: None }
     }
 
-    /// The same, in front of a farm's blobs and results of this space.
+    /// Backs this store with a farm's blobs and results for the same cache namespace, as the cache
+    /// proxy requires.
     pub(crate) fn before(self, farm: Option<Arc<Upstream>>) -> Self {
         Self { farm, ..self }
     }
 
-    /// The same, but what is looked at this way does not count as used.
+    /// Returns a handle whose reads do not count as uses for eviction.
     pub fn lent(&self) -> Self {
         Self { store: self.store.lent(), ..self.clone() }
     }
 
-    /// Whether what is put into the store has to be [published](Front::publish).
+    /// Whether there is a tier behind the local store, to which new blobs must be
+    /// [published](TieredStore::publish).
     pub(crate) fn goes_further(&self) -> bool {
         self.shared.is_some() || self.farm.is_some()
     }
 
-    /// The same, with the blobs and results of this space and no others. Costs nothing.
+    /// Returns a handle restricted to the blobs and results of the cache namespace `space`. This
+    /// call is cheap.
     pub fn of(&self, space: Space) -> Self {
         let of = |it: &Shared| Shared { origin: it.origin.of(space), entries: it.entries.clone() };
         let shared = self.shared.as_ref().map(of);
@@ -87,26 +91,26 @@ impl Front {
         }
     }
 
-    /// Whose blobs and results it has.
+    /// The cache namespace of this handle.
     pub fn space(&self) -> Space {
         self.store.space()
     }
 
-    /// The store: with a shared origin, a copy of some of it.
+    /// The local store. With a shared object store, it holds only cached copies.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// The shared origin, if there is one.
+    /// The shared object store, if one is configured.
     pub fn origin(&self) -> Option<&Origin> {
         self.shared.as_ref().map(|shared| &shared.origin)
     }
 
-    /// Those of the digests that are not durable.
+    /// Returns the digests that are missing from durable storage.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub async fn missing(
         &self,
         function: DigestFunction,
@@ -119,12 +123,12 @@ impl Front {
         }
     }
 
-    /// Brings into the store what the origin has of these, and keeps it there while the
-    /// guard lives.
+    /// Fetches blobs from the backing tier into the local store, and pins them until the returned
+    /// guard is dropped. Blobs that the backing tier lacks are skipped.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub async fn bring(
         &self,
         function: DigestFunction,
@@ -140,7 +144,8 @@ impl Front {
         Ok(pin)
     }
 
-    /// Reads a blob so; it is brought where the store has no copy, or that turns out to be damaged.
+    /// Reads a blob from the local store with `read`. If the local copy is missing or corrupt,
+    /// fetches the blob and calls `read` again.
     pub(crate) async fn take<T, F: Future<Output = Result<Option<T>, StoreError>>>(
         &self,
         function: DigestFunction,
@@ -178,11 +183,11 @@ impl Front {
         Ok(exists.then(|| BlobFile::in_origin(origin.clone(), function, digest)))
     }
 
-    /// Brings the folders of a tree likewise, without the files in them.
+    /// Fetches and pins a tree's `Directory` messages, but not its files.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub async fn bring_folders(
         &self,
         function: DigestFunction,
@@ -203,12 +208,12 @@ impl Front {
         Ok(pins)
     }
 
-    /// Puts blobs whose digests the caller has computed from these very bytes. Durable
-    /// when this returns.
+    /// Stores blobs without hashing them again, so the caller must have computed each digest from
+    /// these exact bytes. The blobs are durable on return.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub(crate) async fn put_hashed(
         &self,
         function: DigestFunction,
@@ -232,12 +237,12 @@ impl Front {
         }
     }
 
-    /// Sends blobs of the store to the origin, as far as it lacks them. Returns those
-    /// that are nowhere.
+    /// Uploads blobs from the local store to the backing tier, unless they are already there.
+    /// Returns the digests that neither tier has.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub async fn publish(
         &self,
         function: DigestFunction,
@@ -250,11 +255,13 @@ impl Front {
         }
     }
 
-    /// Sends a tree likewise, its messages and its files.
+    /// Publishes a tree's `Directory` messages and files. Returns the digests that neither tier
+    /// has.
     ///
     /// # Errors
     ///
-    /// [`BlobsError::Tree`] where it is none, else as [`Front::publish`].
+    /// [`BlobsError::Tree`] if the tree is malformed. Otherwise the same as
+    /// [`TieredStore::publish`].
     pub async fn publish_tree(
         &self,
         function: DigestFunction,
@@ -269,12 +276,11 @@ impl Front {
         }
     }
 
-    /// As [`Store::get`], from the origin where the store has it not. Blocks: only on a
-    /// thread for what blocks.
+    /// Like [`Store::get`], but falls back to the object store. Call it only on a blocking thread.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub fn get_blocking(
         &self,
         function: DigestFunction,
@@ -288,11 +294,12 @@ impl Front {
         Ok(self.store.get(function, digest)?)
     }
 
-    /// Puts blobs, all behind one sync where they are put together. Blocks likewise.
+    /// Stores several blobs, sharing one disk sync where possible. Call it only on a blocking
+    /// thread.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub fn put_many_blocking<'a>(
         &self,
         function: DigestFunction,
@@ -306,11 +313,11 @@ impl Front {
         Ok(digests)
     }
 
-    /// As [`Front::publish`]. Blocks likewise.
+    /// Blocking version of [`TieredStore::publish`]. Call it only on a blocking thread.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub fn publish_blocking(
         &self,
         function: DigestFunction,
@@ -322,8 +329,8 @@ impl Front {
         }
     }
 
-    /// As [`Front::publish_tree`], and where the store is the origin the tree stays while
-    /// the guard lives. Blocks likewise.
+    /// Blocking version of [`TieredStore::publish_tree`]. Call it only on a blocking thread.
+    /// Without an object store, the returned guard protects the tree from eviction.
     ///
     /// # Errors
     ///
@@ -339,7 +346,8 @@ impl Front {
         }
         match tree::blobs_below(&self.store, function, root) {
             Ok(blobs) => {
-                // Before the look: what is evicted until then is missing, and told.
+                // Pin before checking, so that every blob is either protected or reported as
+                // missing.
                 let pin = self.store.pin(function, &blobs);
                 Ok((self.store.missing(function, &blobs), Some(pin)))
             }
@@ -348,23 +356,26 @@ impl Front {
         }
     }
 
-    /// Every blob of a tree that the store holds, its messages among them; the root alone
-    /// where it is gone, or no tree that anybody could lay out; with a folder of it that is gone, those two. Blocks.
+    /// Lists every blob of a tree in the local store, including its `Directory` messages. This
+    /// function blocks.
+    ///
+    /// If the root is missing or the tree is invalid, returns only the root. If a subdirectory's
+    /// message is missing, returns the root and that subdirectory.
     ///
     /// # Errors
     ///
-    /// [`TreeError::Store`] where the disk fails: what the tree names is not known then,
-    /// which must not be taken for nothing.
+    /// [`TreeError::Store`] on a disk error. The tree's blobs are then unknown, and the caller must
+    /// not treat the tree as empty.
     pub fn tree_blobs(
         &self,
         function: DigestFunction,
         root: &Digest,
     ) -> Result<Vec<Digest>, TreeError> {
         match tree::blobs_below(&self.store, function, root) {
-            // For whoever looks for what is lost.
+            // Include the missing directory, so that an integrity check can report it.
             Err(TreeError::Missing(folder)) if folder != *root => Ok(vec![*root, folder]),
-            // These stay so whoever asks, and however often: to wait for a better answer
-            // would let one broken tree stop all evictions.
+            // These errors are permanent. Returning them would let one broken tree block all
+            // eviction.
             Err(
                 TreeError::Missing(_)
                 | TreeError::Malformed { .. }
@@ -380,7 +391,7 @@ impl Front {
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub fn open_blocking(
         &self,
         function: DigestFunction,
@@ -394,7 +405,8 @@ impl Front {
     }
 }
 
-/// The folders right below these, as far as those are here and are folders.
+/// Returns the immediate subdirectories of the directories in `level`, skipping missing or
+/// malformed messages.
 fn folders_below(
     store: &Store,
     function: DigestFunction,
@@ -403,7 +415,7 @@ fn folders_below(
     let mut below = Vec::new();
     for digest in level.iter().filter(|it| tree::named::check_size(it).is_ok()) {
         let Some(bytes) = store.get(function, digest)? else { continue };
-        // What is none is found out by whoever reads the tree.
+        // A malformed directory is reported later, when the tree is read.
         let _ = tree::named::in_folder(&bytes, &mut |it, is_folder| {
             below.extend(is_folder.then_some(it))
         });

@@ -1,12 +1,12 @@
-//! Hashing, for both digest functions.
+//! Computes blob digests with BLAKE3 or SHA-256.
 
 use sha2::Digest as _;
 use steading_model::{Digest, DigestFunction};
 
-/// What the farm's own programs name blobs by.
+/// The digest function that Steading's own components use.
 pub(crate) const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
-/// A running hash of one blob.
+/// An incremental hasher for one blob.
 #[derive(Debug)]
 pub struct Hasher {
     state: State,
@@ -15,13 +15,12 @@ pub struct Hasher {
 
 #[derive(Debug)]
 enum State {
-    // Boxed: the state is two kilobytes, and hashers live in structs that move.
+    // Boxed, because the BLAKE3 state is two kilobytes and hashers are often moved.
     Blake3(Box<blake3::Hasher>),
     Sha256(sha2::Sha256),
 }
 
 impl Hasher {
-    /// A hash of nothing yet.
     pub fn new(function: DigestFunction) -> Self {
         let state = match function {
             DigestFunction::Blake3 => State::Blake3(Box::default()),
@@ -30,7 +29,6 @@ impl Hasher {
         Self { state, size: 0 }
     }
 
-    /// Adds the blob's next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.size += bytes.len() as u64;
         match &mut self.state {
@@ -41,7 +39,7 @@ impl Hasher {
         }
     }
 
-    /// The digest of all bytes added.
+    /// Returns the digest of all bytes passed to `update`.
     pub fn finish(self) -> Digest {
         let hash = match self.state {
             State::Blake3(hasher) => *hasher.finalize().as_bytes(),
@@ -51,7 +49,8 @@ impl Hasher {
     }
 }
 
-/// The digests of these blobs in their order, and each blob with its own.
+/// Hashes `blobs`. Returns the digests in input order, and the same digests paired with their
+/// blobs.
 pub(crate) fn hashed<B: AsRef<[u8]>>(
     function: DigestFunction,
     blobs: impl IntoIterator<Item = B>,
@@ -60,7 +59,7 @@ pub(crate) fn hashed<B: AsRef<[u8]>>(
     (all.iter().map(|(digest, _)| *digest).collect(), all)
 }
 
-/// The digest of these bytes.
+/// Computes the digest of `bytes`.
 pub fn digest_of(function: DigestFunction, bytes: &[u8]) -> Digest {
     let hash = match function {
         DigestFunction::Blake3 => *blake3::hash(bytes).as_bytes(),

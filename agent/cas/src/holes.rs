@@ -1,5 +1,5 @@
-//! Files with holes: what nobody wrote takes no room, and reads as zeros. Disk images have them,
-//! and may be larger than the disk.
+//! Reads and copies sparse files efficiently. Disk images are often sparse, and their apparent size
+//! may exceed the size of the disk.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _, SeekFrom};
@@ -8,38 +8,39 @@ use std::os::unix::fs::MetadataExt as _;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
-/// Zeros in memory, bytes.
+/// A shared buffer of zeros.
 const ZEROS: &[u8] = &[0; 64 << 10];
 
-/// Passes over the hole that a file stands at, and says how long it is: zero before data, and at
-/// the end.
+/// Seeks past the hole at the file's current position and returns the hole's length. Returns zero
+/// if the position is at data or at the end of the file.
 pub(crate) fn pass(file: &mut File) -> io::Result<u64> {
     let at = file.stream_position()?;
     let data = match lseek(&*file, at as i64, Whence::SeekData) {
         Ok(data) => data as u64,
-        // Nothing but a hole is left, or the file was cut.
+        // The rest of the file is a hole, or the file was truncated.
         Err(Errno::ENXIO) => {
             let end = file.metadata()?.len().max(at);
             file.seek(SeekFrom::Start(end))?
         }
-        // The file system does not tell.
+        // The file system does not support `SEEK_DATA`.
         Err(Errno::EINVAL) => at,
         Err(error) => return Err(error.into()),
     };
     Ok(data - at)
 }
 
-/// Reads a file, and of each hole a single zero: to look for something that has none.
+/// A reader that collapses each hole of a sparse file into a single zero byte. Use it to search for
+/// a pattern that contains no zero bytes.
 #[derive(Debug)]
 pub struct Solid {
     file: File,
     at: u64,
-    /// Where the next hole begins.
+    /// Offset at which the next hole begins.
     data_end: u64,
 }
 
 impl Solid {
-    /// Of a file that stands at its beginning.
+    /// Wraps `file`, which must be positioned at offset zero.
     pub fn new(file: File) -> Self {
         Self { file, at: 0, data_end: 0 }
     }
@@ -66,23 +67,24 @@ impl Read for Solid {
     }
 }
 
-/// Copies a file to a new one in parts, with its holes.
+/// Copies a file to a new file in chunks, preserving holes.
 pub(crate) struct Copying<'a> {
     from: &'a mut File,
     to: &'a mut File,
     at: u64,
-    /// Where the next hole begins. To ask for each part would go through all that is left.
+    /// Offset at which the next hole begins. It is cached, because each `SEEK_HOLE` may scan the
+    /// rest of the file.
     data_end: u64,
 }
 
 impl<'a> Copying<'a> {
-    /// Both stand at their beginning.
+    /// Both files must be positioned at offset zero.
     pub(crate) fn new(from: &'a mut File, to: &'a mut File) -> Self {
         Self { from, to, at: 0, data_end: 0 }
     }
 
-    /// Copies at most `bytes_max` bytes of data, or a whole hole. Says how much that was, zero at
-    /// the end, and whether it was a hole.
+    /// Copies up to `bytes_max` bytes of data, or one whole hole. Returns the number of bytes,
+    /// which is zero at the end of the file, and whether they were a hole.
     pub(crate) fn part(&mut self, bytes_max: u64) -> io::Result<(u64, bool)> {
         if self.at >= self.data_end {
             let hole = pass(self.from)?;
@@ -96,7 +98,8 @@ impl<'a> Copying<'a> {
             self.data_end = end.map_or(u64::MAX, |end| end as u64);
             self.from.seek(SeekFrom::Start(self.at))?;
         }
-        // The kernel copies, or shares the blocks where the file system can.
+        // `io::copy` copies inside the kernel, and shares blocks if the file system supports
+        // reflinks.
         let part = bytes_max.min(self.data_end - self.at);
         let copied = io::copy(&mut Read::by_ref(self.from).take(part), self.to)?;
         self.at += copied;
@@ -104,7 +107,7 @@ impl<'a> Copying<'a> {
     }
 }
 
-/// Copies a file to a new one, with its holes.
+/// Copies a file to a new file, preserving holes.
 pub(crate) fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
     let about = from.metadata()?;
     if about.blocks() * 512 >= about.len() {
@@ -115,7 +118,7 @@ pub(crate) fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
     Ok(())
 }
 
-/// So many zeros, in pieces.
+/// Yields `count` zero bytes in chunks.
 pub(crate) fn zeros(mut count: u64) -> impl Iterator<Item = &'static [u8]> {
     std::iter::from_fn(move || {
         let piece = &ZEROS[..count.min(ZEROS.len() as u64) as usize];
@@ -142,7 +145,8 @@ mod tests {
         file.rewind().unwrap();
         let mut read = Vec::new();
         Solid::new(file).read_to_end(&mut read).unwrap();
-        // In blocks, where the file system knows of holes.
+        // Holes are block-aligned, and a file system without sparse file support returns every
+        // byte.
         assert!(read.len() < 256 << 10 || read.len() == 128 << 20, "{}", read.len());
         let text: Vec<u8> = read.into_iter().filter(|byte| *byte != 0).collect();
         assert_eq!(text, b"firstlast");

@@ -3,14 +3,14 @@
 //!
 //! # Design
 //!
-//! Each project has its own namespace of blobs and results, called a space (`cas/@7/...` for
-//! project 7). All spaces share one store, index and size limit. A space is only a handle on that
-//! store (`Store::of`, `Front::of`, `Blobs::of`), so a new project costs nothing to set up. The
-//! coordinator's cache services get their space only from `coordinator/src/access/cache.rs`, which
-//! maps instance names to spaces.
+//! Each project has its own cache namespace for blobs and results, a `Space` (`cas/@7/...` for
+//! project 7). All namespaces share one store, index and size limit. A namespace is only a handle
+//! on the shared store (`Store::for_space`, `TieredStore::for_space`, `Blobs::for_space`), so a new
+//! project needs no setup. The coordinator's cache services get their namespace only from the
+//! coordinator's cache access check, which maps instance names to namespaces.
 //!
-//! The space `@0` keeps the exact layout that farms had before projects existed. No space is shared
-//! between projects, so each project fetches its own copy of a third-party action.
+//! The namespace `@0` keeps the exact layout that farms had before projects existed. No namespace
+//! is shared between projects, so each project fetches its own copy of a third-party action.
 //!
 //! Three features are not implemented: placing a job on the agent that already has its inputs,
 //! pulling images through the OCI protocol, and sharing one very large file between agents that are

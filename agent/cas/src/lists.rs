@@ -1,16 +1,19 @@
-//! Counts the entries of a message's lists before it is decoded: an empty one has two bytes, and takes up to two hundred
-//! of memory. The numbers are those of the fields in REAPI's `remote_execution.proto` and `remote_asset.proto`.
-//! A list of numbers grows fourfold at most, and is not counted.
+//! Counts the entries in a protobuf message's repeated fields before decoding, to bound memory use.
+//! An empty entry takes two bytes on the wire but up to 200 bytes when decoded.
+//!
+//! The field numbers come from REAPI's `remote_execution.proto` and `remote_asset.proto`. Repeated
+//! numeric fields are not counted, because decoding grows them by at most a factor of four.
 
 use bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use Field::{List, One};
 
-/// What an entry counts as, bytes: one with a digest has more.
+/// The size charged for each entry. An entry that contains a digest is already larger than this on
+/// the wire.
 const ENTRY_BYTES: usize = 64;
 
-/// The fields of a message that are lists or have some.
+/// The fields of a message that are repeated or that contain repeated fields.
 pub(crate) type Shape = &'static [Field];
 
 #[derive(Clone, Copy)]
@@ -19,7 +22,8 @@ pub(crate) enum Field {
     One(u32, Shape),
 }
 
-/// `NodeProperties` and `Platform`; `SymlinkNode` and `OutputSymlink`.
+/// `PROPERTIES` is the shape of `NodeProperties` and `Platform`. `LINK` is the shape of
+/// `SymlinkNode` and `OutputSymlink`.
 const PROPERTIES: Shape = &[List(1, &[])];
 const LINK: Shape = &[One(4, PROPERTIES)];
 
@@ -35,7 +39,7 @@ const ACTION_RESULT: Shape = &[
     List(12, LINK),
 ];
 
-/// None where a request of this method of the cache has no list.
+/// Returns the shape of a cache method's request, or `None` if the request has no repeated fields.
 pub(crate) fn of_request(method: &str) -> Option<Shape> {
     Some(match method {
         "BatchReadBlobs" | "BatchUpdateBlobs" | "FindMissingBlobs" | "FindResults" => {
@@ -50,11 +54,11 @@ pub(crate) fn of_request(method: &str) -> Option<Shape> {
     })
 }
 
-/// What the entries count as, bytes.
+/// Returns the total size charged for the message's repeated entries, in bytes.
 ///
 /// # Errors
 ///
-/// Where that is more than `bytes_max`, or the message is none.
+/// Fails if the total exceeds `bytes_max` or the message is malformed.
 pub(crate) fn weigh(
     mut message: impl Buf,
     shape: Shape,
@@ -71,7 +75,7 @@ struct Count {
 }
 
 impl Count {
-    /// Reads a message behind which there are `rest` bytes.
+    /// Counts the entries of one message, which ends `rest` bytes before the end of `bytes`.
     fn until(&mut self, bytes: &mut impl Buf, rest: usize, shape: Shape) -> Result<(), String> {
         const CUT: &str = "the message is truncated";
         let bad = |error: prost::DecodeError| error.to_string();
@@ -140,7 +144,8 @@ mod tests {
         }
     }
 
-    /// Tries each field of each depth: it is a list where saying it twice makes a difference.
+    /// Checks `shape` against the generated type `M` by probing every field at every depth. A field
+    /// is repeated if encoding it twice changes the decoded message.
     fn agrees<M: Message + Default + PartialEq>(shape: Shape) {
         let mut ways = vec![Vec::new()];
         while let Some(way) = ways.pop() {
@@ -152,7 +157,7 @@ mod tests {
                 })
             };
             let decoded = |inner: &[u8]| M::decode(&around(inner)[..]).ok();
-            // Only a message passes over a field that it does not know.
+            // Skip fields that are not messages. Only a message ignores an unknown field.
             if decoded(&[]).is_none() || decoded(&[0xf8, 0x7f, 0]) != decoded(&[]) {
                 continue;
             }

@@ -1,8 +1,8 @@
-//! What files hashed to when they were last read: (path, device, inode, size, times) →
-//! digest, in one file beside the store.
+//! A persistent cache of file digests, keyed by path, device, inode, size and timestamps. It is
+//! stored in one file next to the blob store.
 //!
-//! Only a memory: where it is missing, torn or of another version, everything is read
-//! again.
+//! The cache is only an optimization. If its file is missing, truncated or from another version,
+//! every file is hashed again.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -16,39 +16,39 @@ use crate::name::os;
 use crate::sys::{self, FileStamp};
 use crate::witness::change_mark;
 
-/// First bytes of the file; the last one is the version.
+/// The first bytes of the cache file. The last byte is the format version.
 const MAGIC: &[u8; 8] = b"stmemo\0\x01";
 
-/// A file that was younger than this when it was read is read again: it may have been
-/// written once more within one tick of the file system's clock.
+/// A file modified this recently is not cached, because another write within the same tick of the
+/// file system's clock would not change its timestamps.
 const YOUNG: Duration = Duration::from_secs(2);
 
-/// Largest memory that is read, bytes.
+/// A cache file larger than this is ignored.
 const MEMO_BYTES_MAX: u64 = 1 << 30;
 
-/// A regular file that is to be in the store.
+/// A regular file to be hashed and added to the store.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted {
-    /// Relative to the root.
+    /// Path relative to the root directory.
     pub(crate) path: String,
     pub(crate) stamp: FileStamp,
     pub(crate) mode: u32,
 }
 
-/// A memory of one folder.
+/// The cached digests for one directory tree.
 #[derive(Debug)]
 pub(crate) struct Memo {
     rows: HashMap<String, (FileStamp, Digest)>,
-    /// Nanoseconds since the Unix epoch; what changed later is not remembered.
+    /// Files changed at or after this time are not cached. In nanoseconds since the Unix epoch.
     settled_ns: i64,
     changed: bool,
-    /// What [`change_mark`] says, by device.
+    /// The result of [`file_system_fingerprint`] for each device number.
     marks: HashMap<u64, Option<u64>>,
 }
 
 impl Memo {
-    /// Reads the memory; an empty one if there is none. `now` is a time before any of
-    /// the files is looked at.
+    /// Loads the cache, or returns an empty cache if there is none. `now` must be taken before any
+    /// file is examined.
     pub(crate) fn load(path: &Path, now: SystemTime) -> Self {
         let settled = now
             .checked_sub(YOUNG)
@@ -63,8 +63,8 @@ impl Memo {
         Self { rows, settled_ns: settled, changed: false, marks: HashMap::new() }
     }
 
-    /// Finds out on which devices the times of these files can be believed. What is on
-    /// others is neither known nor remembered.
+    /// Determines which of these files' devices have trustworthy timestamps. Files on other devices
+    /// bypass the cache.
     pub(crate) fn ask_about(&mut self, root: &OwnedFd, files: &[Wanted]) {
         for file in files {
             self.marks.entry(file.stamp.dev).or_insert_with(|| {
@@ -75,19 +75,21 @@ impl Memo {
         }
     }
 
-    /// What the file hashed to, if it is the same file.
+    /// Returns the cached digest if the file's metadata is unchanged.
     pub(crate) fn get(&self, path: &str, stamp: &FileStamp) -> Option<Digest> {
         let (known, digest) = self.rows.get(path)?;
         (*known == self.marked(stamp)?).then_some(*digest)
     }
 
-    /// The stamp with what tells its device from others of the same number.
+    /// Mixes the device's fingerprint into the stamp, to distinguish file systems that have the
+    /// same device number.
     fn marked(&self, stamp: &FileStamp) -> Option<FileStamp> {
         let mark = self.marks.get(&stamp.dev).copied().flatten()?;
         Some(FileStamp { dev: stamp.dev ^ mark, ..*stamp })
     }
 
-    /// Remembers these files and no others. `read`: how many of them were not known.
+    /// Replaces the cache's content with these files. `read` is the number of files that missed the
+    /// cache.
     pub(crate) fn replace(&mut self, files: &[Wanted], digests: &[Digest], read: usize) {
         if read == 0 && files.len() == self.rows.len() {
             return;
@@ -107,7 +109,8 @@ impl Memo {
             .collect();
     }
 
-    /// Writes the memory if it changed. That it cannot be written costs time, not truth.
+    /// Saves the cache if it has changed. A failure is only logged, because it affects speed but
+    /// not correctness.
     pub(crate) fn save(&self, path: &Path) {
         if !self.changed {
             return;

@@ -1,4 +1,5 @@
-//! What is mounted in a folder that is to go: its files are somebody else's.
+//! Detaches the mounts inside a directory before the directory is deleted, so that the mounted
+//! files are not deleted with it.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -12,7 +13,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::sys;
 
-/// Why a folder cannot be removed.
+/// A mount point could not be detached, so its directory cannot be removed.
 #[derive(Debug, thiserror::Error)]
 #[error("`{path}` is a mount point; run `umount {path}` as root, then try again")]
 struct Mounted {
@@ -21,12 +22,12 @@ struct Mounted {
     source: Errno,
 }
 
-/// Detaches all that is mounted below a folder, for whoever is about to empty it. The folder
-/// itself may be a mount.
+/// Detaches every mount below `directory`, in preparation for emptying it. A mount at `directory`
+/// itself is kept.
 ///
 /// # Errors
 ///
-/// Names what this user may not detach.
+/// The error names the mount point that this user may not detach.
 pub fn detach_below(folder: &Path) -> io::Result<()> {
     match sys::open_root(folder) {
         Ok(folder) => detach(&folder, OsStr::new("")),
@@ -35,13 +36,13 @@ pub fn detach_below(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Mount points strictly below `folder`, parents first.
+/// Lists the mount points strictly below `directory`, parents first.
 ///
 /// # Errors
 ///
-/// The kernel's list cannot be read.
+/// Fails if the kernel's mount table cannot be read.
 pub fn mounts_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    // Of this thread, which may have a mount namespace of its own.
+    // Read this thread's table, because the thread may have its own mount namespace.
     let mounts = std::fs::read("/proc/thread-self/mountinfo")?;
     let mut below: Vec<PathBuf> = mounts
         .split(|byte| *byte == b'\n')
@@ -53,15 +54,17 @@ pub fn mounts_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(below)
 }
 
-/// Detaches what is mounted at a name in a folder and below it; the empty name is all below.
+/// Detaches the mounts at and below the entry `name` of `directory`. An empty name selects every
+/// entry.
 pub(crate) fn detach(folder: impl AsFd, name: &OsStr) -> io::Result<()> {
     let place = PathBuf::from(nix::fcntl::readlink(&sys::path_to(&folder))?);
     let below = mounts_below(&place)?;
     let below = below.iter().filter_map(|point| point.strip_prefix(&place).ok());
-    // What is mounted within another mount goes with that one.
+    // Parents come first, and detaching a mount also detaches the mounts nested in it.
     for point in below.filter(|point| point.starts_with(name)) {
         match detach_one(&folder, point) {
-            // Gone already; the second is what `umount` says of a folder that is no mount.
+            // Already detached. `umount` returns `EINVAL` for a directory that is not a mount
+            // point.
             Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => (),
             Err(source) => {
                 let path = place.join(point).display().to_string();
@@ -74,16 +77,18 @@ pub(crate) fn detach(folder: impl AsFd, name: &OsStr) -> io::Result<()> {
 
 fn detach_one(folder: impl AsFd, point: &Path) -> Result<(), Errno> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    // By what was opened below the folder: the path may lead elsewhere by now.
+    // Unmount through a descriptor opened inside the directory, because the path may have been
+    // redirected.
     let mounted = sys::open_beneath(folder, point.as_os_str(), flags)?;
     let (at, none) = (sys::path_to(&mounted), None::<&str>);
-    // What `mount --rbind` copied is tied to its originals, and they would go with it.
+    // Make the mount private first. Copies made by `mount --rbind` would otherwise propagate the
+    // unmount to their originals.
     mount(none, &at, none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     umount2(&at, MntFlags::MNT_DETACH)
 }
 
-/// The number of the mount that an open file is on. For kernels without `openat2`, which do not
-/// tell it by `statx` either.
+/// Returns the mount ID of an open file. This is the fallback for kernels without `openat2`, whose
+/// `statx` does not report the ID either.
 pub(crate) fn mount_of(file: impl AsFd) -> Result<String, Errno> {
     let about = format!("/proc/self/fdinfo/{}", file.as_fd().as_raw_fd());
     let about = std::fs::read_to_string(about).map_err(|_| Errno::ENOSYS)?;
@@ -91,7 +96,8 @@ pub(crate) fn mount_of(file: impl AsFd) -> Result<String, Errno> {
     mount.map(str::to_owned).ok_or(Errno::ENOSYS)
 }
 
-/// `mountinfo` writes white space and backslashes as a backslash and three octal digits.
+/// Decodes a path from `mountinfo`, which escapes whitespace and backslashes as a backslash and
+/// three octal digits.
 fn unescape(text: &[u8]) -> PathBuf {
     let (mut path, mut rest) = (Vec::with_capacity(text.len()), text);
     while let Some((byte, after)) = rest.split_first() {
@@ -125,7 +131,8 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().to_owned();
-        // The mounts are this thread's own, and go with it.
+        // Use a separate thread with its own mount namespace, so the mounts disappear when the
+        // thread exits.
         let job = std::thread::spawn(move || {
             let (none, tree, theirs) = (None::<&str>, root.join("a job"), root.join("theirs"));
             fs::create_dir_all(theirs.join("disk")).unwrap();
@@ -135,7 +142,8 @@ mod tests {
             };
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
-            // As systemd has it: what is detached of a copy goes from the original, too.
+            // Use shared propagation, as systemd does. Detaching a mount in a copy then also
+            // detaches it in the original.
             bind(&root, &root, MsFlags::empty());
             mount(none, &root, none, MsFlags::MS_SHARED, none).unwrap();
             let disk = theirs.join("disk");
@@ -144,7 +152,7 @@ mod tests {
             let removals: [&dyn Fn() -> io::Result<()>; 3] = [
                 &|| remove_tree(&tree),
                 &|| Dir::open(&tree)?.clear(),
-                // As a job's own folders, which are emptied and stay.
+                // A job's own directories are emptied in this way and then kept.
                 &|| detach_below(&tree).and_then(|()| Dir::open(&tree.join("cache"))?.clear()),
             ];
             for remove in removals {

@@ -1,17 +1,19 @@
-//! Names on disk are bytes, names in a tree are text. What is no UTF-8 keeps its bytes in a tree
-//! as characters that no name has: the last 128 of Unicode, one for each byte from 0x80 on.
+//! Converts file names between raw bytes on disk and UTF-8 strings in a tree.
+//!
+//! Each byte that is not valid UTF-8 is escaped as one of the last 128 Unicode code points, one for
+//! each byte from 0x80 to 0xff. The conversion is therefore lossless.
 
 use std::borrow::Cow;
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
-/// The character for byte 0, if that had one.
+/// An escaped byte is represented by this code point plus the byte's value.
 const FIRST: u32 = 0x10_ff00;
 
-/// What the text of such a character begins with, and of few others.
+/// The first UTF-8 byte of every escape character. Few other characters start with this byte.
 const LEAD: u8 = 0xf4;
 
-/// A name or path as a tree has it.
+/// Converts a file name or path from its on-disk bytes to the string used in a tree.
 pub fn text_of(name: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(name) {
         Ok(text) if !text.chars().any(|c| byte_of(c).is_some()) => Cow::Borrowed(text),
@@ -33,7 +35,7 @@ pub fn text_of(name: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// The same as the disk has it.
+/// Converts a name or path from a tree back to its on-disk bytes.
 pub fn os(text: &str) -> Cow<'_, OsStr> {
     if !text.as_bytes().contains(&LEAD) {
         return Cow::Borrowed(OsStr::new(text));
@@ -48,7 +50,7 @@ pub fn os(text: &str) -> Cow<'_, OsStr> {
     Cow::Owned(OsString::from_vec(name))
 }
 
-/// Likewise, of a name that was checked.
+/// Converts a validated name, which contains no NUL byte, to a C string.
 pub(crate) fn c_name(text: &str) -> CString {
     CString::new(os(text).as_bytes()).expect("names of a checked folder hold no NUL")
 }
@@ -72,7 +74,7 @@ mod tests {
         assert_eq!(text_of("café".as_bytes()), "café");
         assert_eq!(text_of(b"caf\xe9"), "caf\u{10ffe9}");
         assert_eq!(os("caf\u{10ffe9}").as_bytes(), b"caf\xe9");
-        // A character that stands for a byte is spelled in bytes itself.
+        // An escape character in the original name is itself escaped, byte by byte.
         assert_ne!(text_of("caf\u{10ffe9}".as_bytes()), "caf\u{10ffe9}");
     }
 

@@ -1,4 +1,5 @@
-//! A message of gRPC, in the frames in which it came.
+//! Buffers for gRPC messages that keep the received HTTP/2 frames instead of copying them into one
+//! allocation.
 
 use std::collections::VecDeque;
 
@@ -6,16 +7,18 @@ use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use tonic::Status;
 
-/// Largest message either way, bytes. Batches stay well below it.
+/// Maximum size of a request or response message. Batches stay well below this limit.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// A smaller blob is copied, bytes: that costs less than a frame of its own, which is a call of the system.
+/// Data smaller than this is copied into a shared frame. Copying is cheaper than the system call
+/// that a separate frame would need.
 pub(crate) const OWN_FRAME_BYTES_MIN: usize = 32 << 10;
 
-/// Before each message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix, which holds a compression flag and the message's length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// A piece with something that goes when it does: h2 drops it once the kernel has it.
+/// A buffer with an attached guard. h2 drops the buffer, and therefore the guard, once the bytes
+/// have been passed to the kernel.
 pub(crate) struct Holding<T> {
     pub(crate) piece: Bytes,
     pub(crate) _held: T,
@@ -27,8 +30,11 @@ impl<T> AsRef<[u8]> for Holding<T> {
     }
 }
 
-/// A small body of HTTP; none where it breaks off or has more bytes. It is copied as it comes: `collect` keeps each
-/// piece, and with it the whole buffer that it was read into.
+/// Reads a small HTTP body into memory. Returns `None` if the body is interrupted or exceeds
+/// `bytes_max`.
+///
+/// Each frame is copied on arrival. `collect` would retain every frame, and with it the whole read
+/// buffer that the frame points into.
 pub async fn read_whole(mut body: hyper::body::Incoming, bytes_max: usize) -> Option<Vec<u8>> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
@@ -40,7 +46,8 @@ pub async fn read_whole(mut body: hyper::body::Incoming, bytes_max: usize) -> Op
     Some(whole)
 }
 
-/// Buffers that are read as one; none is empty. `http_body_util` has such a list, and adds it up for each field.
+/// A list of non-empty buffers that is read as one [`Buf`]. The similar type in `http_body_util`
+/// recomputes its total length for every decoded field.
 #[derive(Clone, Default)]
 pub(crate) struct Pieces {
     all: VecDeque<Bytes>,
@@ -48,7 +55,8 @@ pub(crate) struct Pieces {
 }
 
 impl Pieces {
-    /// Small ones are joined: each would hold on to the buffer that it was read into.
+    /// Appends a buffer. Small buffers are merged by copying, because each would otherwise keep its
+    /// whole read buffer alive.
     pub(crate) fn push(&mut self, piece: Bytes) {
         self.length += piece.len();
         match self.all.back_mut() {
@@ -62,12 +70,13 @@ impl Pieces {
         }
     }
 
-    /// How they begin, if there are so many bytes.
+    /// Returns the first `N` bytes without consuming them, or `None` if there are fewer.
     pub(crate) fn first<const N: usize>(&self) -> Option<[u8; N]> {
         Vec::from_iter(self.all.iter().flatten().copied().take(N)).try_into().ok()
     }
 
-    /// Takes the next message with its prefix, once all of it has come.
+    /// Removes and returns the next gRPC message, including its prefix. Returns `None` if the
+    /// message is still incomplete.
     pub(crate) fn next_message(&mut self) -> Result<Option<Self>, Status> {
         let Some([_, length @ ..]) = self.first::<PREFIX_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(length) as usize;
@@ -83,7 +92,7 @@ impl Pieces {
         self.all.into_iter()
     }
 
-    /// Takes the first so many bytes, of which there are enough.
+    /// Removes and returns the first `length` bytes. The list must hold at least that many bytes.
     pub(crate) fn split_to(&mut self, length: usize) -> Self {
         let (mut all, rest) = (VecDeque::new(), self.length - length);
         while self.length > rest {

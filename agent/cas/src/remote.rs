@@ -3,15 +3,15 @@
 //!
 //! # Retries
 //!
-//! An agent's client (`RemoteBlobs::patient`) retries for five seconds while no server answers. The
-//! retry is built into the client, so that callers do not each have to handle a leader election. A
-//! cached step adds a longer wait of its own, because giving up would execute the step twice. A
-//! cache proxy does not retry, because the build tool has its own timeout.
+//! An agent's client (`RemoteBlobs::outlasting_elections`) retries for five seconds while no server
+//! responds. The retry is built into the client, so that callers do not each have to handle a
+//! leader election. A cached step adds a longer wait of its own, because giving up would execute
+//! the step twice. A cache proxy does not retry, because the build tool has its own timeout.
 //!
 //! An agent's client does not retry if the server reports that its object store is full or
-//! read-only (`OUT_OF_ORDER`), because a cached step can continue without the cache. A caller that
-//! requires the blobs uses `Blobs::insisting`, which retries for a minute whether the server is
-//! unreachable or its object store is failing.
+//! read-only (`STORAGE_FAILURE`), because a cached step can continue without the cache. A caller
+//! that requires the blobs uses `Blobs::outlasting_outages`, which retries for a minute whether the
+//! server is unreachable or its object store is failing.
 
 mod batch;
 mod fetch;
@@ -50,30 +50,31 @@ pub(crate) use batch::BATCH_READ_PATH;
 pub use fetch::{Fault, Holder, Peers};
 use stream::Source;
 
-/// Digests of one existence question; a digest takes about 80 bytes.
+/// Maximum number of digests in one `FindMissingBlobs` request. A digest takes about 80 bytes.
 const FIND_DIGESTS_MAX: usize = 20_000;
 
-/// What a blob counts in a batch at least, bytes, so that one has some 4,000 at most.
+/// Minimum size that a blob counts for in a batch, which limits a batch to about 4,000 blobs.
 const BLOB_BYTES_MIN: u64 = 768;
 
-/// Bytes that a blob adds to a batch besides its own.
+/// Encoding overhead of each blob in a batch.
 const BLOB_OVERHEAD_BYTES: u64 = 128;
 
-/// Requests under way at once for one caller.
+/// Maximum number of concurrent requests for one transfer.
 const CONCURRENT_REQUESTS: usize = 8;
 
-/// How long a patient client goes on asking a server that is away, and how often: an election takes less.
+/// How long to retry an unreachable server, which is longer than a leader election takes, and the
+/// minimum delay between retries.
 const ELECTION_MAX: Duration = Duration::from_secs(5);
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// How long one that insists does.
+/// How long to retry after [`RemoteBlobs::outlasting_outages`].
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
-/// How a server is reached: a channel, or what chooses among several.
+/// A type-erased gRPC transport: a channel, or a service that selects among several channels.
 pub(crate) type Way =
     BoxCloneSyncService<http::Request<Body>, http::Response<Body>, tonic::transport::Error>;
 
-/// The blobs of a server in one of its instances. Clones share it.
+/// A client for the blobs in one REAPI instance of a server. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct RemoteBlobs {
     inner: Arc<Inner>,
@@ -94,7 +95,8 @@ struct Inner {
 }
 
 impl RemoteBlobs {
-    /// The blobs behind this channel (or what chooses one), in this REAPI instance.
+    /// Creates a client for the REAPI instance `instance`. `service` is a gRPC channel or a service
+    /// that selects a channel.
     pub fn new<S>(service: S, instance: String) -> Self
     where
         S: Service<
@@ -124,18 +126,21 @@ impl RemoteBlobs {
         Self { inner, instance, function: FUNCTION, peers: None, patience, unfinished: None }
     }
 
-    /// The same, through which [`Blobs`](crate::Blobs) outlast the death of one coordinator.
+    /// Enables retries, so that [`Blobs`](crate::Blobs) operations survive the failure of one
+    /// coordinator.
     pub fn patient(self) -> Self {
         Self { patience: ELECTION_MAX, ..self }
     }
 
-    /// A patient one then waits longer, and also for a server whose store is full or fails.
+    /// Extends the retry period and also retries when the server's storage is full or failing. This
+    /// has no effect unless retries are enabled.
     pub(crate) fn insisting(&self) -> Self {
         let patience = if self.patience.is_zero() { Duration::ZERO } else { OUTAGE_MAX };
         Self { patience, ..self.clone() }
     }
 
-    /// Asks again while nobody answers, as long as its patience lasts.
+    /// Calls `attempt`, and retries while the server is unreachable until the retry timeout
+    /// expires.
     pub(crate) async fn lasting<T, F: Future<Output = Result<T, BlobsError>>>(
         &self,
         mut ask: impl FnMut() -> F,
@@ -167,17 +172,18 @@ impl RemoteBlobs {
         }
     }
 
-    /// Whether the server has just said that it has no room.
+    /// Whether the server recently rejected a call because its memory budget was exhausted.
     pub(crate) fn is_busy(&self) -> bool {
         self.inner.refused.of_late()
     }
 
-    /// Those of a space of the same farm. One from before projects gives the same for all.
+    /// Returns a client for the cache namespace `space` on the same farm. A server that predates
+    /// projects serves the same blobs for every namespace.
     pub fn of(&self, space: Space) -> Self {
         Self { instance: space.to_string(), ..self.clone() }
     }
 
-    /// The same, of which much at once comes from these as far as they have it.
+    /// Returns a client that tries `peers` before the server for large downloads.
     pub fn with_peers(&self, peers: Arc<dyn Peers>) -> Self {
         Self { peers: Some(peers), ..self.clone() }
     }
@@ -186,11 +192,11 @@ impl RemoteBlobs {
         Self { function, ..self.clone() }
     }
 
-    /// Those of the digests that the server lacks.
+    /// Returns the digests that the server does not have.
     ///
     /// # Errors
     ///
-    /// [`BlobsError::Remote`] as the server or the connection says.
+    /// [`BlobsError::Remote`] for a server or connection error.
     pub async fn missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         let mut missing = Vec::new();
         for part in digests.chunks(FIND_DIGESTS_MAX) {
@@ -208,11 +214,12 @@ impl RemoteBlobs {
         Ok(missing)
     }
 
-    /// A blob in memory, verified; none where the server lacks it.
+    /// Downloads a blob into memory and verifies its digest. Returns `None` if the server does not
+    /// have the blob.
     ///
     /// # Errors
     ///
-    /// [`BlobsError::Remote`], and [`BlobsError::Corrupt`] where the bytes are others.
+    /// [`BlobsError::Remote`], or [`BlobsError::Corrupt`] if the content does not match the digest.
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         if is_small(digest) {
             let answer = self.read_batch(&[*digest]).await?;
@@ -234,7 +241,8 @@ impl RemoteBlobs {
         .await
     }
 
-    /// Sends blobs that the server lacks; the digests are those of these very bytes.
+    /// Uploads the blobs that the server lacks. The caller must have computed each digest from
+    /// these exact bytes.
     pub(crate) async fn put(&self, blobs: Vec<(Digest, Bytes)>) -> Result<(), BlobsError> {
         let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
         let missing: std::collections::HashSet<Digest> =
@@ -248,8 +256,8 @@ impl RemoteBlobs {
         Ok(())
     }
 
-    /// Sends blobs side by side, in requests too small for a pack: every coordinator keeps the index of each
-    /// pack, and there would be one for each job.
+    /// Uploads blobs concurrently, in requests that are too small to be packed. Otherwise every job
+    /// would create a pack, and every coordinator keeps the index of every pack.
     pub(crate) async fn put_loose(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
         let (digests, blobs) = hashed(self.function, blobs);
         let requests = Vec::from_iter(blobs.chunks(PACKED_BLOBS_MIN - 1).map(<[_]>::to_vec));
@@ -260,7 +268,7 @@ impl RemoteBlobs {
         Ok(digests)
     }
 
-    /// Sends what a file holds, if the server lacks it.
+    /// Uploads a file's content, unless the server already has it.
     pub(crate) async fn put_file(&self, path: PathBuf) -> Result<Digest, BlobsError> {
         let function = self.function;
         let hash = move || {
@@ -275,7 +283,7 @@ impl RemoteBlobs {
         Ok(digest)
     }
 
-    /// Sends blobs out of the store that the server lacks. `root`: as for [`RemoteBlobs::fetch`].
+    /// Uploads the blobs that the server lacks from `store`. See [`RemoteBlobs::fetch`] for `root`.
     pub(crate) async fn upload(
         &self,
         store: &Store,
@@ -299,7 +307,7 @@ impl RemoteBlobs {
             self.write_batches(read?).await
         };
         let mut missing = self.missing(digests).await?;
-        // Small ones side by side, so that they share requests.
+        // Group the small blobs together, so that they share batch requests.
         missing.sort_by_key(|digest| !is_small(digest));
         let sent = futures_util::stream::iter(batches(missing)).map(send);
         sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
@@ -341,13 +349,14 @@ impl RemoteBlobs {
     }
 }
 
-/// Cuts blobs into batches whose messages have [`BATCH_BYTES_MAX`] at most, or one blob.
+/// Splits digests into batches of at most [`BATCH_BYTES_MAX`]. A larger blob gets a batch of its
+/// own.
 pub(crate) fn batches(digests: Vec<Digest>) -> Vec<Vec<Digest>> {
     let weight = |digest: &Digest| (digest.size + BLOB_OVERHEAD_BYTES).max(BLOB_BYTES_MIN);
     crate::in_batches(digests, BATCH_BYTES_MAX as u64, weight)
 }
 
-/// Whether it comes in a batch.
+/// Whether the blob fits in a batch request. Larger blobs are streamed.
 fn is_small(digest: &Digest) -> bool {
     digest.size <= BATCH_BYTES_MAX as u64
 }

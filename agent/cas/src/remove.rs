@@ -1,4 +1,5 @@
-//! Removing trees below an open folder: however deep, whatever their modes, and nothing of what is mounted in them.
+//! Recursively removes a tree below an open directory. Removal works at any depth and with any
+//! permissions, and never deletes files on another mount.
 
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString, OsStr};
@@ -15,26 +16,29 @@ use rustix::fs::FileType;
 use crate::sys::{FOLDER, listing, names, open_named};
 use crate::{mounts, threads};
 
-/// Deepest folder that is removed where it stands; what is deeper is brought up first.
-/// Each level takes an open file, of which a process may have 1024.
+/// Maximum recursion depth. Deeper directories are first moved to the top of the tree. Each level
+/// holds a file descriptor, and a process may be limited to 1024.
 const REMOVE_DEPTH_MAX: usize = 100;
 
-/// Threads that remove a large tree, which wait for the disk as much as they work, and how many names
-/// each takes at a time.
+/// The number of threads that remove a large tree, and the number of entries that a thread takes at
+/// a time. The threads spend about half their time waiting for the disk.
 const REMOVERS: (usize, usize) = (4, 8);
 
-/// Most folders that are listed, and stay open, to find work for them; none once so many names are known.
+/// Limits on the search for parallel work: the number of directories that are listed and kept open,
+/// and the number of entries collected.
 const SHARED_FOLDERS_MAX: usize = 32;
 const SHARED_NAMES_MAX: usize = 10_000;
 
-/// A tree with fewer folders than that, and fewer names than these, is not worth a thread.
+/// A tree is removed on a single thread if it has fewer than this many entries and fewer than
+/// `PARALLEL_DIRS_MAX` directories.
 const SHARED_NAMES_MIN: usize = 256;
 
-/// Most folders that one removal brings up. Only somebody who makes new ones all the
-/// while gets there.
+/// Maximum number of renames in one removal. Only a process that keeps creating directories can
+/// cause this limit to be reached.
 const RENAMES_MAX: usize = 1_000_000;
 
-/// [`remove_at`] for what nobody works with any more: what is mounted there is detached.
+/// Like [`remove_at`], but first detaches any mounts that block the removal. Use it only for trees
+/// that are no longer in use.
 pub(crate) fn clear_away(folder: impl AsFd, name: &CStr) -> io::Result<()> {
     match remove_at(&folder, name) {
         Err(Errno::EBUSY) => {
@@ -45,19 +49,20 @@ pub(crate) fn clear_away(folder: impl AsFd, name: &CStr) -> io::Result<()> {
     }
 }
 
-/// Removes what stands under a name, with all below it, however deep; nothing there is
-/// fine. `EBUSY` where something is mounted, of which nothing is removed.
+/// Recursively removes the entry `name`, if it exists. Fails with `EBUSY` at a mount point, without
+/// deleting any mounted file.
 pub(crate) fn remove_at(folder: impl AsFd, name: &CStr) -> Result<(), Errno> {
     let Some(top) = open_unless_removed(folder.as_fd(), name)? else { return Ok(()) };
     thin_out(&top, opened_up(&top, || listing(&top))?);
     remove_open(folder.as_fd(), name, &top, REMOVE_DEPTH_MAX)
 }
 
-/// Removes most of what is below these entries of a folder, where that is much, by several threads. What they
-/// leave, or cannot remove, is for the caller to find.
+/// Removes most of a large tree below `entries` using several threads. Errors are ignored, and the
+/// caller must remove whatever remains.
 pub(crate) fn thin_out(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
     let mut ahead = VecDeque::from_iter(entries.into_iter().map(|entry| (None, entry)));
-    // Each share lies in one of these, or in `top`, and none in another.
+    // Each work item is an entry of `top` or of a directory in `opened`. No work item contains
+    // another.
     let (mut opened, mut shares) = (Vec::<OwnedFd>::new(), Vec::new());
     while let Some((above, (name, kind))) = ahead.pop_front() {
         if kind == FileType::Directory
@@ -77,7 +82,7 @@ pub(crate) fn thin_out(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
         threads::map(&shares, REMOVERS, |(above, name)| {
             let folder = above.map_or(top, |at| &opened[at]);
             let open = || open_unless_removed(folder.as_fd(), name);
-            // `top` may stay, with its mode.
+            // Do not change the mode of `top`, which the caller may keep.
             if let Ok(Some(inner)) = if above.is_some() { opened_up(folder, open) } else { open() }
             {
                 let _ = remove_open(folder.as_fd(), name, &inner, REMOVE_DEPTH_MAX / REMOVERS.0);
@@ -86,7 +91,7 @@ pub(crate) fn thin_out(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
     }
 }
 
-/// Removes `top`, which has this name in the folder.
+/// Removes the open directory `top`, which is the entry `name` of `directory`.
 fn remove_open(
     folder: BorrowedFd<'_>,
     name: &CStr,
@@ -97,7 +102,7 @@ fn remove_open(
     loop {
         let moved = removal.moved;
         removal.empty(top, 1)?;
-        // What was brought up is looked at again.
+        // Repeat if deep directories were moved to the top during this pass.
         if removal.moved == moved {
             break;
         }
@@ -105,27 +110,27 @@ fn remove_open(
     nix::unistd::unlinkat(folder, name, UnlinkatFlags::RemoveDir)
 }
 
-/// Removes what is no folder; a folder is opened.
+/// Unlinks `name` if it is not a directory. Otherwise opens and returns the directory.
 fn open_unless_removed(folder: BorrowedFd<'_>, name: &CStr) -> Result<Option<OwnedFd>, Errno> {
     let refused = match nix::unistd::unlinkat(folder, name, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => return Ok(None),
-        // Linux says EISDIR, POSIX would say EPERM.
+        // For a directory, Linux returns `EISDIR` and POSIX specifies `EPERM`.
         Err(error @ (Errno::EISDIR | Errno::EPERM)) => error,
         Err(error) => return Err(error),
     };
     match open_unmounted(folder, name) {
-        // A folder that its owner closed to itself.
+        // The directory's mode denies access to its owner.
         Err(Errno::EACCES) => {
             open_up(folder, name)?;
             open_unmounted(folder, name).map(Some)
         }
-        // A file that nobody may remove.
+        // The entry is a file that cannot be removed, such as an immutable file.
         Err(Errno::ENOTDIR) => Err(refused),
         opened => opened.map(Some),
     }
 }
 
-/// Opens a folder by its name in a folder; `EBUSY` where something is mounted there.
+/// Opens the subdirectory `name`. Fails with `EBUSY` if it is a mount point.
 fn open_unmounted(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
     let how = OpenHow::new().flags(FOLDER).resolve(ResolveFlag::RESOLVE_NO_XDEV);
     match openat2(folder, name, how) {
@@ -142,7 +147,8 @@ fn open_compared(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> 
 }
 
 struct Removal<'a> {
-    /// Of what is removed. Folders from deep down are moved here, to be removed from here.
+    /// The root of the tree being removed. Deeply nested directories are moved here and removed
+    /// later.
     top: &'a OwnedFd,
     /// See [`REMOVE_DEPTH_MAX`].
     depth_max: usize,
@@ -170,8 +176,8 @@ impl Removal<'_> {
         nix::unistd::unlinkat(folder, name, UnlinkatFlags::RemoveDir)
     }
 
-    /// Moves a folder to the top. A tree has no bound to its depth; open files and this
-    /// thread's stack have one.
+    /// Moves a directory to the root of the tree. A tree's depth is unbounded, but file descriptors
+    /// and stack space are limited.
     fn bring_up(&mut self, folder: &OwnedFd, name: &CStr) -> Result<(), Errno> {
         loop {
             self.moved += 1;
@@ -179,7 +185,7 @@ impl Removal<'_> {
                 .expect("letters and digits hold no NUL");
             let rename = || nix::fcntl::renameat(folder, name, self.top, up.as_c_str());
             let moved = match rename() {
-                // Moving a folder writes to it, for its `..`.
+                // Moving a directory requires write access to it, because its `..` entry changes.
                 Err(Errno::EACCES) => {
                     open_up(folder.as_fd(), name)?;
                     nix::sys::stat::fchmod(folder, Mode::S_IRWXU)?;
@@ -189,7 +195,7 @@ impl Removal<'_> {
                 moved => moved,
             };
             match moved {
-                // Something of that name was there before.
+                // The name is already taken, so try the next number.
                 Err(Errno::ENOTEMPTY | Errno::EEXIST | Errno::ENOTDIR)
                     if self.moved < RENAMES_MAX => {}
                 moved => return moved,
@@ -198,8 +204,8 @@ impl Removal<'_> {
     }
 }
 
-/// Does something right in a folder that is to go, and again where its mode was in the way. Nothing that
-/// goes further down: tried twice on each level, that would not end.
+/// Runs `act`, and retries once after making `directory` accessible if the first attempt fails with
+/// `EACCES`. `act` must not recurse, because a retry at every level would take exponential time.
 fn opened_up<T>(folder: &OwnedFd, act: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
     match act() {
         Err(Errno::EACCES) => nix::sys::stat::fchmod(folder, Mode::S_IRWXU).and_then(|()| act()),
@@ -207,7 +213,7 @@ fn opened_up<T>(folder: &OwnedFd, act: impl Fn() -> Result<T, Errno>) -> Result<
     }
 }
 
-/// Lets the owner into a folder, and nobody else.
+/// Sets the mode of the subdirectory `name` to `0700`.
 pub(crate) fn open_up(folder: impl AsFd, name: &CStr) -> Result<(), Errno> {
     let flags = nix::sys::stat::FchmodatFlags::NoFollowSymlink;
     nix::sys::stat::fchmodat(folder.as_fd(), name, Mode::S_IRWXU, flags)

@@ -1,4 +1,5 @@
-//! File-system calls relative to an open folder, none of which follows a symbolic link.
+//! File system calls relative to an open directory. They do not follow symbolic links unless their
+//! documentation says so.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::mem::MaybeUninit;
@@ -11,30 +12,30 @@ use nix::sys::stat::{FileStat, Mode, SFlag};
 use nix::unistd::{Gid, Uid};
 use rustix::fs::{FileType, RawDir};
 
-/// How a folder is opened.
+/// Flags for opening a directory.
 pub(crate) const FOLDER: OFlag =
     OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
-/// How a file is opened for reading; without waiting for the other end of a pipe.
+/// Flags for opening a file for reading. `O_NONBLOCK` keeps the call from hanging on a FIFO.
 pub(crate) const READ: OFlag = OFlag::O_RDONLY
     .union(OFlag::O_NOFOLLOW)
     .union(OFlag::O_NONBLOCK)
     .union(OFlag::O_NOCTTY)
     .union(OFlag::O_CLOEXEC);
 
-/// How often a path is looked up again on which something was renamed meanwhile.
+/// Maximum number of retries for a path lookup that races with a rename.
 const RACES_MAX: usize = 100;
 
-/// How much of a folder's listing is asked for at once, bytes.
+/// Buffer size for reading directory entries.
 const LISTING_BYTES: usize = 16 << 10;
 
-/// What tells a file that changed from one that did not.
+/// The file metadata that is compared to detect a change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileStamp {
     pub(crate) dev: u64,
     pub(crate) ino: u64,
     pub(crate) size: u64,
-    /// Nanoseconds since the Unix epoch.
+    /// Modification and change times, in nanoseconds since the Unix epoch.
     pub(crate) mtime_ns: i64,
     pub(crate) ctime_ns: i64,
 }
@@ -51,8 +52,8 @@ impl FileStamp {
     }
 }
 
-/// Opens a path below a folder; no component of it may be a symbolic link. The empty
-/// path is the folder itself.
+/// Opens a path inside `directory`, and fails if any component is a symbolic link. The empty path
+/// opens the directory itself.
 pub(crate) fn open_beneath(
     folder: impl AsFd,
     path: &OsStr,
@@ -63,7 +64,7 @@ pub(crate) fn open_beneath(
         .flags(flags)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
     match openat2(folder.as_fd(), path, how) {
-        // An old kernel, or a seccomp filter that does not know the call.
+        // `openat2` is unavailable on old kernels and under some seccomp filters.
         Err(Errno::ENOSYS | Errno::EPERM) => open_stepwise(folder, path, flags),
         result => result,
     }
@@ -86,23 +87,23 @@ fn open_stepwise(folder: impl AsFd, path: &OsStr, flags: OFlag) -> Result<OwnedF
     Err(Errno::ENOENT)
 }
 
-/// Opens a folder below a folder.
+/// Opens a subdirectory without following symbolic links.
 pub(crate) fn open_folder(folder: impl AsFd, path: &OsStr) -> Result<OwnedFd, Errno> {
     open_beneath(folder, path, FOLDER)
 }
 
-/// Opens a folder by its name in a folder, which may be no UTF-8.
+/// Opens an immediate subdirectory by its raw name, which need not be UTF-8.
 pub(crate) fn open_named(folder: impl AsFd, name: &CStr) -> Result<OwnedFd, Errno> {
     openat(folder, name, FOLDER, Mode::empty())
 }
 
-/// Opens the folder at a trusted path, which may be a symbolic link.
+/// Opens the directory at a trusted path, following symbolic links.
 pub(crate) fn open_root(path: &Path) -> Result<OwnedFd, Errno> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     nix::fcntl::open(path, flags, Mode::empty())
 }
 
-/// What stands at a path, itself if it is a symbolic link.
+/// Returns the metadata of `path`, without following a final symbolic link.
 pub(crate) fn stat_at(
     folder: impl AsFd,
     path: &(impl nix::NixPath + ?Sized),
@@ -110,32 +111,32 @@ pub(crate) fn stat_at(
     nix::sys::stat::fstatat(folder, path, AtFlags::AT_SYMLINK_NOFOLLOW)
 }
 
-/// A path that leads to an open file, whatever its names are by now.
+/// Returns a `/proc/self/fd` path for an open file, which stays valid after a rename.
 pub(crate) fn path_to(file: impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
-/// The kind bits of a file's mode.
+/// Returns the file type bits of a file's mode.
 pub(crate) fn kind(stat: &FileStat) -> SFlag {
     SFlag::from_bits_truncate(stat.st_mode & SFlag::S_IFMT.bits())
 }
 
-/// The names in an open folder, without `.` and `..`, in no order.
+/// Lists a directory's entry names in arbitrary order, excluding `.` and `..`.
 pub(crate) fn names(folder: &OwnedFd) -> Result<Vec<CString>, Errno> {
     Ok(listing(folder)?.into_iter().map(|(name, _)| name).collect())
 }
 
-/// The same, each with its type, which some file systems leave [`FileType::Unknown`].
+/// Lists a directory's entries with their types. Some file systems report [`FileType::Unknown`].
 pub(crate) fn listing(folder: &OwnedFd) -> Result<Vec<(CString, FileType)>, Errno> {
     first_names(folder, usize::MAX)
 }
 
-/// So many of these at most.
+/// Like [`listing`], but returns at most `most` entries.
 pub(crate) fn first_names(
     folder: &OwnedFd,
     most: usize,
 ) -> Result<Vec<(CString, FileType)>, Errno> {
-    // Opened anew: reading moves the descriptor's position.
+    // Reopen the directory, because reading entries moves the descriptor's position.
     let folder = openat(folder, ".", FOLDER, Mode::empty())?;
     let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
     let (mut entries, mut all) = (RawDir::new(folder, &mut buffer), Vec::new());
@@ -145,7 +146,7 @@ pub(crate) fn first_names(
         match entry {
             Ok(entry) if [c".", c".."].contains(&entry.file_name()) => (),
             Ok(entry) => all.push((entry.file_name().to_owned(), entry.file_type())),
-            // It was removed meanwhile, so it is empty.
+            // The directory was removed concurrently, so it has no more entries.
             Err(rustix::io::Errno::NOENT) => break,
             Err(errno) => return Err(Errno::from_raw(errno.raw_os_error())),
         }
@@ -153,19 +154,20 @@ pub(crate) fn first_names(
     Ok(all)
 }
 
-/// Opens a folder below a folder. Symbolic links are followed as long as they stay
-/// below it, where the kernel can see to that; else none is.
+/// Opens a subdirectory, following symbolic links that stay inside `directory`. Without `openat2`,
+/// no links are followed.
 pub(crate) fn open_folder_beneath(folder: impl AsFd, path: &Path) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     open_linked(folder, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
 }
 
-/// The same for anything.
+/// Like [`open_directory_beneath`], for any type of file.
 pub(crate) fn open_linked(folder: impl AsFd, path: &Path, flags: OFlag) -> Result<OwnedFd, Errno> {
     let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_BENEATH);
     for _ in 0..RACES_MAX {
         match openat2(folder.as_fd(), path, how) {
-            // Something was renamed on the way: the kernel cannot tell where it led.
+            // A concurrent rename kept the kernel from verifying that the path stays inside the
+            // directory.
             Err(Errno::EAGAIN) => (),
             Err(Errno::ENOSYS | Errno::EPERM) => {
                 return open_stepwise(folder, path.as_os_str(), flags);
@@ -176,13 +178,13 @@ pub(crate) fn open_linked(folder: impl AsFd, path: &Path, flags: OFlag) -> Resul
     Err(Errno::EAGAIN)
 }
 
-/// Gives a folder that was just made its usual mode, whatever the umask, and its owner.
+/// Sets a new directory's mode to 0755, regardless of the umask, and sets its owner.
 pub(crate) fn own_new_folder(folder: &OwnedFd, owner: Option<(u32, u32)>) -> Result<(), Errno> {
     nix::sys::stat::fchmod(folder, Mode::from_bits_truncate(0o755))?;
     give(folder, owner)
 }
 
-/// Makes the file that of `owner`, a user and a group, where there is one.
+/// Changes a file's user and group to `owner`, if given.
 pub(crate) fn give(file: impl AsFd, owner: Option<(u32, u32)>) -> Result<(), Errno> {
     let Some((uid, gid)) = owner else { return Ok(()) };
     nix::unistd::fchown(file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))

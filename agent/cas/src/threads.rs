@@ -1,23 +1,24 @@
-//! Work on many files, shared out among a few threads.
+//! Spreads work on many files across a few scoped threads.
 
 use std::panic::resume_unwind;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-/// More than these wait for each other in the file system.
+/// More threads than this only contend for locks in the file system.
 const THREADS_MAX: usize = 4;
 
-/// How many threads are worth having for files that the kernel has in memory.
+/// Returns the number of threads worth using for files in the page cache.
 pub fn for_files() -> usize {
-    // To ask reads several files.
+    // Cache the core count, because querying it reads several files.
     static CORES: LazyLock<usize> =
         LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
     THREADS_MAX.min(*CORES)
 }
 
-/// Does `work` on this thread and on others, `count` in all, and returns what each came to. It has to
-/// take what is left to do: there are fewer where the machine gives no more.
+/// Runs `work` on `count` threads, including the current thread, and returns each thread's result.
+///
+/// Fewer threads run if spawning fails, so `work` must pull its tasks from a shared queue.
 pub fn together<T: Send>(count: usize, work: impl Fn() -> T + Sync) -> Vec<T> {
     thread::scope(|scope| {
         let start = |_| thread::Builder::new().spawn_scoped(scope, &work).ok();
@@ -27,7 +28,8 @@ pub fn together<T: Send>(count: usize, work: impl Fn() -> T + Sync) -> Vec<T> {
     })
 }
 
-/// What `work` makes of each item, in their order. Up to `count` threads take `at_once` of them at a time.
+/// Applies `work` to every item in parallel and returns the results in order. Up to `count` threads
+/// each take `chunk_size` items at a time.
 pub fn map<I: Sync, T: Send>(
     items: &[I],
     (count, at_once): (usize, usize),
@@ -57,7 +59,7 @@ mod tests {
     #[test]
     fn items_keep_their_order_though_threads_take_turns() {
         let (items, both) = (Vec::from_iter(0..40), Barrier::new(2));
-        // Neither gets ahead of the other.
+        // The barrier forces the two threads to alternate.
         assert_eq!(map(&items, (2, 5), |item| (both.wait(), *item).1), items);
         for count in [0, 1, 3, 4, 39] {
             assert_eq!(map(&items[..count], (4, 3), |item| *item), items[..count]);

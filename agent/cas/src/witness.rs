@@ -1,4 +1,4 @@
-//! Whether the times of a file tell that its content changed.
+//! Determines whether a file system's timestamps can be trusted to reveal changes to file content.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -7,34 +7,38 @@ use nix::sys::statfs::{self, FsType, Statfs};
 use nix::sys::statvfs::FsFlags;
 use rustix::fs::{AtFlags, StatxFlags};
 
-/// File systems that date every change by the kernel's clock, and let nobody set the time of the change. Through a memory
-/// map only the first write counts until the page has gone to the disk.
+/// File systems on which the kernel sets the ctime for every change, and programs cannot override
+/// it. For a memory-mapped page, only the first write updates the time until the page is written
+/// back.
 const KERNEL_DATED: [FsType; 4] = [
-    // ext2, ext3 and ext4 have one number.
+    // ext2, ext3 and ext4 share one magic number.
     statfs::EXT4_SUPER_MAGIC,
     statfs::XFS_SUPER_MAGIC,
     statfs::BTRFS_SUPER_MAGIC,
     statfs::F2FS_SUPER_MAGIC,
 ];
 
-/// Images, which cannot change while they are mounted: ISO 9660, squashfs, EROFS.
+/// Read-only image formats, which cannot change while mounted: ISO 9660, squashfs and EROFS.
 const IMAGES: [FsType; 3] = [statfs::ISOFS_SUPER_MAGIC, FsType(0x7371_7368), FsType(0xe0f5_e1e2)];
 
-/// `STATX_MNT_ID_UNIQUE`, since Linux 6.8: the number of a mount, never given again before
-/// the next boot.
+/// `STATX_MNT_ID_UNIQUE` (Linux 6.8 and later) requests a mount ID that is not reused until the
+/// next boot.
 const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
-/// What must be remembered beside device, inode, size and times of files on the file system
-/// of `file`, so that equal ones mean equal content; none where nothing does, and files have
-/// to be read again. Costs a few system calls: ask once for each device.
+/// Returns a fingerprint of the file system that holds `file`. If the fingerprint and a file's
+/// device, inode, size and timestamps are all unchanged, so is the file's content. Returns `None`
+/// if the timestamps cannot be trusted, so files must be read again.
 ///
-/// - File systems whose kernel dates every change are believed. Mounted read-only they may
-///   be images, which another one replaces with the same inodes and times: those count, as
-///   all images do, for as long as they are mounted.
-/// - An overlay shows inodes and times of what is below it, so it is believed for as long as
-///   it is mounted if its upper layer is on such a file system, or cannot be seen: then it
-///   was made by a container engine, on its disk.
-/// - Files in memory miss writes through memory maps, and servers set times as they like.
+/// This takes a few system calls, so call it once per device.
+///
+/// - File systems whose ctime the kernel maintains are trusted. A read-only mount may be an image,
+///   which could be replaced by another image with the same inodes and times. Images are therefore
+///   trusted only for the lifetime of the mount.
+/// - An overlay exposes the inodes and times of its layers. It is trusted for the lifetime of the
+///   mount if its upper layer is on a trusted file system or is not visible. An invisible upper
+///   layer belongs to a container engine and is on that engine's disk.
+/// - In-memory file systems miss writes through memory maps, and network file servers set times
+///   arbitrarily, so neither is trusted.
 pub fn change_mark(file: impl AsFd) -> Option<u64> {
     let about = statfs::fstatfs(file.as_fd()).ok()?;
     let kind = about.filesystem_type();
@@ -49,7 +53,8 @@ pub fn change_mark(file: impl AsFd) -> Option<u64> {
         {
             return None;
         }
-        // Older kernels give numbers of mounts again; the names of its layers tell most.
+        // Older kernels reuse mount IDs, so fall back to the `mountinfo` line, which includes the
+        // layers' paths.
         return mount_mark(file).or_else(|| Some(mark_of(mount.as_bytes())));
     }
     if IMAGES.contains(&kind) { mount_mark(file) } else { None }
@@ -59,34 +64,35 @@ fn is_read_only(about: &Statfs) -> bool {
     about.flags().contains(FsFlags::ST_RDONLY)
 }
 
-/// Of this mount and no other; none where the kernel is too old to tell.
+/// Returns a fingerprint that is unique to the file's mount, or `None` if the kernel has no unique
+/// mount IDs.
 fn mount_mark(file: impl AsFd) -> Option<u64> {
     let about = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, MNT_ID_UNIQUE).ok()?;
     let known = about.stx_mask & MNT_ID_UNIQUE.bits() != 0;
     known.then(|| mark_of(&about.stx_mnt_id.to_le_bytes()))
 }
 
-/// The file's mount as the kernel lists it.
+/// Returns the `mountinfo` line of the file's mount.
 fn mount_line(file: impl AsFd) -> Option<String> {
     let about = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID).ok()?;
-    // Of this thread, which may have a mount namespace of its own.
+    // Read this thread's table, because the thread may have its own mount namespace.
     let mounts = std::fs::read_to_string("/proc/thread-self/mountinfo").ok()?;
     let id = format!("{} ", about.stx_mnt_id);
     mounts.lines().find(|line| line.starts_with(&id)).map(str::to_owned)
 }
 
-/// The value of an option of the file system, which stand last on the line.
+/// Returns the value of a file system option, from the last field of a `mountinfo` line.
 fn option<'a>(mount: &'a str, name: &str) -> Option<&'a str> {
     let options = mount.rsplit(' ').next()?;
     options.split(',').find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Numbers of mounts begin anew with each boot.
+/// Hashes a mount's identity together with the boot ID, because mount IDs restart at every boot.
 fn mark_of(mount: &[u8]) -> u64 {
     let boot = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let hash = blake3::hash(&[&boot[..], mount].concat());
     let (first, _) = hash.as_bytes().split_first_chunk().expect("a hash has 32 bytes");
-    // Zero says that no mark is needed.
+    // Zero is reserved for file systems that need no fingerprint.
     u64::from_le_bytes(*first).max(1)
 }
 
@@ -108,7 +114,8 @@ mod tests {
             return;
         }
         let root = dir.path().to_owned();
-        // The mounts are this thread's own, and go with it.
+        // Use a separate thread with its own mount namespace, so the mounts disappear when the
+        // thread exits.
         let marks = std::thread::spawn(move || -> nix::Result<_> {
             unshare(CloneFlags::CLONE_NEWNS)?;
             let (none, private) = (None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE);

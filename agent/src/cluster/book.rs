@@ -1,47 +1,51 @@
-//! Which coordinator is asked: a pure account of what was said about who leads.
+//! Decides which coordinator the agent sends its calls to. This module does no I/O.
 //!
-//! Four things are heard. A replica says that it leads a term: of two terms the larger
-//! counts, and a smaller one is ignored (a leader that was deposed may believe in itself
-//! for a while); of the same term, its leader's own word counts again, though the agent
-//! was sent elsewhere meanwhile. The one that is asked names
-//! another: it is followed, for who asks it again gets no other answer. It names itself:
-//! it is about to lead, and is asked again soon. The one that is asked breaks: the next
-//! one is asked. It answers: it is the right one. Moves between two answers are counted, so that replicas
-//! that send the agent to each other, or are all away, do not keep it spinning.
+//! The choice changes on these events:
+//!
+//! - A coordinator announces the leader of a term. The highest term wins, because a deposed leader
+//!   may claim leadership for a while. Within one term, the leader's own announcement brings the
+//!   agent back even if the agent was redirected in the meantime.
+//! - The current coordinator redirects to another coordinator. The agent follows the redirect.
+//! - The current coordinator redirects to itself. It is about to become leader, so the agent
+//!   retries soon.
+//! - The current coordinator fails. The agent tries the next coordinator.
+//!
+//! Switches since the last successful call are counted. The count prevents a busy loop when
+//! coordinators redirect to each other or are all down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Endpoints that are remembered. A farm has three or five replicas.
+/// Maximum number of tracked endpoints. A farm normally has three or five coordinators.
 pub(super) const ENDPOINTS_MAX: usize = 16;
 
-/// For how long others are preferred for blobs to one whose connection for them broke.
+/// How long blob requests avoid a coordinator after its blob connection failed.
 const SHUNNED_FOR: Duration = Duration::from_secs(10);
 
-/// What was heard so far.
+/// The agent's current knowledge of the coordinators and their leader.
 #[derive(Debug)]
 pub(super) struct Book {
-    /// As the agent was given them: never forgotten.
+    /// Endpoints from the agent's configuration. These are never dropped.
     given: Vec<String>,
-    /// As the coordinators say.
+    /// Endpoints that coordinators have reported.
     learned: Vec<String>,
-    /// Who is asked.
+    /// The endpoint that calls currently go to.
     current: String,
-    /// The largest term whose leader was heard of.
+    /// The highest term for which a leader is known.
     term: u64,
-    /// Moves since the last answer.
+    /// Number of switches since the last successful call.
     moves: usize,
-    /// Those that are connected.
+    /// Endpoints with an open connection.
     alive: BTreeSet<String>,
-    /// Who said that it leads this term itself, and is connected. Others may know it by a name
-    /// that does not reach it from here.
+    /// The connected endpoint that announced itself as the leader of this term. Other coordinators
+    /// may refer to the leader by an address that this agent cannot reach.
     here: Option<String>,
-    /// Until when.
+    /// Endpoints that blob requests avoid, each with the time at which that ends.
     shunned: BTreeMap<String, Instant>,
 }
 
 impl Book {
-    /// Asks the first one.
+    /// Creates a tracker that starts with the first endpoint.
     pub(super) fn new(endpoints: Vec<String>) -> Self {
         let mut given: Vec<String> = Vec::new();
         for endpoint in endpoints {
@@ -66,7 +70,7 @@ impl Book {
         &self.current
     }
 
-    /// All that are known.
+    /// Returns the configured and the discovered endpoints.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &String> {
         self.given.iter().chain(&self.learned)
     }
@@ -79,7 +83,8 @@ impl Book {
         self.endpoints().any(|it| self.alive.contains(it))
     }
 
-    /// One that is connected, the same one for the same number; else the one that is asked.
+    /// Selects a connected endpoint for blob requests, deterministically from `number`. Falls back
+    /// to the current endpoint.
     pub(super) fn any(&self, number: u64, now: Instant) -> &str {
         let serves = |it: &&String| self.shunned.get(*it).is_none_or(|until| *until <= now);
         let alive: Vec<&String> = self
@@ -93,14 +98,14 @@ impl Book {
         }
     }
 
-    /// Its connection for blobs broke, or it cannot serve them. That of the session may be well.
+    /// Avoids `endpoint` for blob requests for a while. Its session connection may still work.
     pub(super) fn shun(&mut self, endpoint: &str, now: Instant) {
         self.shunned.retain(|_, until| *until > now);
         self.shunned.insert(endpoint.to_owned(), now + SHUNNED_FOR);
     }
 
-    /// The replicas of the farm are these. Those that were learned before and are not
-    /// among them are forgotten. None at all: whoever says so does not know yet.
+    /// Replaces the discovered endpoints with `endpoints`. An empty list is ignored, because it
+    /// means that the sender does not know the members yet.
     pub(super) fn learn(&mut self, endpoints: &[String]) {
         if endpoints.iter().all(String::is_empty) {
             return;
@@ -109,7 +114,7 @@ impl Book {
         let new = endpoints.iter().filter(|endpoint| !endpoint.is_empty());
         let new = new.filter(|endpoint| !self.given.contains(endpoint)).take(room);
         let mut learned: Vec<String> = new.cloned().collect();
-        // The one that is asked stays until it sends the agent elsewhere.
+        // Keep the current endpoint until it redirects the agent.
         let stays = self.learned.contains(&self.current) && !learned.contains(&self.current);
         if stays && learned.len() < room {
             learned.push(self.current.clone());
@@ -129,21 +134,23 @@ impl Book {
         }
     }
 
-    /// Somebody says that `leader` leads this term. True where another one is asked now.
+    /// Records a report that `leader` leads `term`. Returns true if the current endpoint changed.
     pub(super) fn led_by(&mut self, term: u64, leader: &str) -> bool {
         if term <= self.term || leader.is_empty() {
             return false;
         }
         self.term = term;
         self.here = None;
-        // The terms bound these moves.
+        // Reset the count: each of these switches needs a higher term, so they cannot loop.
         self.moves = 0;
         self.ask(leader)
     }
 
-    /// `leader` itself says that it leads this term, and may be asked now. True where a
-    /// try is worth making at once, also with the one that was asked before: it may have
-    /// answered that it does not lead yet.
+    /// Records that `leader` announced its own leadership of `term`, and is therefore ready for
+    /// calls.
+    ///
+    /// Returns true if callers should retry immediately. That applies even if the endpoint did not
+    /// change, because the leader may have rejected an earlier call before it was ready.
     pub(super) fn leads(&mut self, term: u64, leader: &str) -> bool {
         let is_news = term >= self.term;
         if !self.led_by(term, leader) && is_news {
@@ -155,8 +162,8 @@ impl Book {
         is_news
     }
 
-    /// `endpoint` does not lead, and names who does, if it knows. True where another one
-    /// is worth asking at once.
+    /// Records that `endpoint` rejected a call because it is not the leader. `leader` is its hint,
+    /// if it sent one. Returns true if callers should retry immediately.
     pub(super) fn sent_on(&mut self, endpoint: &str, leader: Option<&str>) -> bool {
         if endpoint != self.current {
             return false;
@@ -166,14 +173,15 @@ impl Book {
                 let moved = self.ask(leader);
                 moved && self.count_move()
             }
-            // It does not lead yet. Not for ever: its moves are counted, too.
+            // The coordinator is about to become leader. Counting this as a switch limits how long
+            // the agent waits for it.
             Some(_) if self.count_move() => false,
             _ => self.failed(endpoint),
         }
     }
 
-    /// `endpoint` cannot be reached, or broke. True where another one is worth asking at
-    /// once.
+    /// Records that the connection to `endpoint` failed. Returns true if callers should retry
+    /// immediately.
     pub(super) fn failed(&mut self, endpoint: &str) -> bool {
         self.alive.remove(endpoint);
         if endpoint != self.current {
@@ -187,14 +195,15 @@ impl Book {
         self.current != before && self.count_move()
     }
 
-    /// `endpoint` did as it was asked.
+    /// Records a successful call to `endpoint`.
     pub(super) fn answered(&mut self, endpoint: &str) {
         if endpoint == self.current {
             self.moves = 0;
         }
     }
 
-    /// As many moves as there are places to look, and one hint of each, are free.
+    /// Counts a switch, and returns true if it needs no backoff. The allowance is one attempt and
+    /// one redirect per endpoint.
     fn count_move(&mut self) -> bool {
         self.moves += 1;
         self.moves < 2 * self.endpoints().count()
@@ -212,7 +221,7 @@ impl Book {
         moved
     }
 
-    /// The next one in line; of those behind, the first that is connected.
+    /// Switches to the next endpoint in round-robin order, preferring connected endpoints.
     fn next(&mut self) {
         let all: Vec<String> = self.endpoints().cloned().collect();
         let place = all.iter().position(|endpoint| *endpoint == self.current);
@@ -245,7 +254,7 @@ mod tests {
             "a,b,c",
             &[
                 ("led 5 b", "b at once"),
-                // A deposed leader that still believes in itself.
+                // A deposed leader that still claims leadership.
                 ("led 4 a", "b"),
                 ("led 6 c", "c at once"),
                 ("led 6 b", "c"),
@@ -260,19 +269,19 @@ mod tests {
         check(
             "a,b,c",
             &[
-                // A follower's word is early: the new leader does not serve yet.
+                // A follower announces the new leader before that leader serves calls.
                 ("led 5 b", "b at once"),
                 ("sent b b", "b"),
                 ("leads 5 b", "b at once"),
                 ("answered b", "b"),
-                // It is lost for a moment, and the next one has been stopped.
+                // The leader is briefly unreachable, and the next coordinator has been stopped.
                 ("failed b", "c at once"),
                 ("sent c a", "a at once"),
                 ("leads 4 c", "a"),
                 ("leads 5 b", "b at once"),
             ],
         );
-        // One that is always about to lead, and never does.
+        // A coordinator that keeps redirecting to itself but never becomes leader.
         let early = [("sent a a", "a"), ("sent a a", "a"), ("sent a a", "a")];
         check("a,b", &[&early[..], &[("sent a a", "b")]].concat());
     }
@@ -283,7 +292,7 @@ mod tests {
             "a,b,c",
             &[
                 ("sent a c", "c at once"),
-                // Said by one that is no longer asked.
+                // A redirect from a coordinator that is not current is ignored.
                 ("sent a b", "c"),
                 ("answered c", "c"),
                 ("failed c", "a at once"),
@@ -320,7 +329,7 @@ mod tests {
                 ("failed b", "c at once"),
                 ("sent c other-b", "other-b at once"),
                 ("failed other-b", "b at once"),
-                // It does not lead any more.
+                // `b` has lost its leadership.
                 ("failed b", "c at once"),
                 ("led 6 other-a", "other-a at once"),
                 ("failed other-a", "c at once"),
@@ -340,7 +349,7 @@ mod tests {
             &[
                 ("learn b,c", "a"),
                 ("failed a", "b at once"),
-                // The one that is asked stays.
+                // The current endpoint is kept.
                 ("learn c", "b"),
                 ("failed b", "a at once"),
                 ("learn c", "a"),
@@ -358,7 +367,8 @@ mod tests {
         assert!(!book.led_by(1, "one too many"));
     }
 
-    /// Plays what was heard, and compares who is asked afterwards, and whether at once.
+    /// Replays events. After each event, checks the current endpoint and whether an immediate retry
+    /// is signalled.
     fn check(given: &str, story: &[(&str, &str)]) {
         let mut book = Book::new(given.split(',').map(str::to_owned).collect());
         for (heard, want) in story {

@@ -50,55 +50,57 @@ use tower::Service;
 use crate::connect::{Dial, is_transient};
 use book::Book;
 
-/// Name of the only endpoint of a coordinator that is reached by one channel alone.
+/// Placeholder endpoint name for a cluster that was created from a single channel.
 const ONLY: &str = "the coordinator";
 
-/// Endpoints that are told of, at most, when strangers listen there.
+/// Maximum number of endpoints that are logged as belonging to another farm.
 const STRANGERS_MAX: usize = 64;
 
-/// The farm's coordinators. Clones are the same; as a service it calls the leader.
+/// The farm's coordinators, as a gRPC service that sends each call to the leader. Clones share
+/// their state.
 #[derive(Clone)]
 pub struct Cluster {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// None: there is one channel, and nothing else to be reached.
+    /// Opens new channels. `None` if the cluster consists of one fixed channel.
     dial: Option<Dial>,
     inner: Mutex<Inner>,
-    /// Who is asked, and how often another try became worth making at once.
+    /// Publishes the coordinator that calls currently go to.
     place: watch::Sender<Place>,
-    /// Counts changes of the set of endpoints.
+    /// Incremented whenever the set of known endpoints changes.
     endpoints: watch::Sender<u64>,
-    /// Endpoints of which was told that another farm listens there.
+    /// Endpoints that have already been logged as belonging to another farm.
     strangers: Mutex<BTreeSet<String>>,
-    /// One of them took the agent in.
+    /// Cancelled when a coordinator first accepts a session from this agent.
     welcome: CancellationToken,
-    /// Of logs.
+    /// Compresses log uploads.
     compression: compression::Client,
 }
 
 struct Inner {
     book: Book,
     channels: BTreeMap<(Lane, String), Channel>,
-    /// By endpoint, what ends those for logs and blobs.
+    /// For each endpoint, a token that closes its log and blob connections.
     bulk: BTreeMap<String, CancellationToken>,
 }
 
-/// Each has a connection of its own: on a slow line, heartbeats that wait behind bulk cost all leases.
+/// A class of traffic with its own connection. On a slow link, heartbeats that queue behind bulk
+/// data would make the agent lose all its leases.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
     Session,
     Logs,
-    /// And results.
+    /// Blobs and results.
     Blobs,
 }
 
-/// Who is asked.
+/// The coordinator that calls currently go to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) endpoint: String,
-    /// Counts the times that another try became worth making at once.
+    /// Incremented whenever new information makes an immediate retry worthwhile.
     pub(crate) tries: u64,
 }
 
@@ -109,11 +111,12 @@ impl std::fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// The coordinators at these endpoints, and those that they know.
+    /// Creates a cluster from seed endpoints. Further coordinators are discovered through the
+    /// seeds.
     ///
     /// # Errors
     ///
-    /// [`EndpointError`] where one of them is none that may be spoken to, or there is none.
+    /// [`EndpointError`] if the list is empty, or an endpoint is invalid or not allowed.
     pub fn new(endpoints: Vec<String>, dial: Dial) -> Result<Self, EndpointError> {
         let book = Book::new(endpoints);
         let mut channels = BTreeMap::new();
@@ -126,7 +129,8 @@ impl Cluster {
         Ok(Self::of(book, channels, Some(dial)))
     }
 
-    /// One coordinator, which leads, and is reached so only.
+    /// Creates a cluster with a single coordinator, which is the leader and is reachable only
+    /// through `channel`.
     pub fn single(channel: Channel) -> Self {
         let book = Book::new(vec![ONLY.to_owned()]);
         Self::of(book, BTreeMap::from([((Lane::Session, ONLY.to_owned()), channel)]), None)
@@ -146,38 +150,42 @@ impl Cluster {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Those that it was told, and those that it has learned of.
+    /// Returns the configured and the discovered endpoints.
     pub(crate) fn known(&self) -> Vec<String> {
         self.lock().book.endpoints().cloned().collect()
     }
 
-    /// Who is asked now.
+    /// Returns the coordinator that calls currently go to.
     pub(crate) fn place(&self) -> Place {
         self.shared.place.borrow().clone()
     }
 
-    /// Waits until another one is asked.
+    /// Waits until calls go to a coordinator other than `endpoint`.
     pub(crate) async fn left(&self, endpoint: &str) {
         let mut place = self.shared.place.subscribe();
         // The sender is in `self`, so waiting cannot fail.
         let _ = place.wait_for(|place| place.endpoint != endpoint).await;
     }
 
-    /// Waits until another try is worth making at once.
+    /// Waits until `Target::retry_signals` exceeds `seen`, which means that an immediate retry is
+    /// worthwhile.
     pub(crate) async fn worth_a_try(&self, seen: u64) {
         let mut place = self.shared.place.subscribe();
         let _ = place.wait_for(|place| place.tries > seen).await;
     }
 
-    /// A session with `endpoint` ended so: who is asked next depends on it.
+    /// Records that the session with `endpoint` ended with `status`, and chooses the next
+    /// coordinator to try.
     pub(crate) fn session_ended(&self, endpoint: &str, status: &Status) {
-        // What it refuses is refused by all.
+        // Switching would not help after a permanent error, because every coordinator returns the
+        // same error.
         if is_transient(status) {
             self.update(|book| book.sent_on(endpoint, leader_of(status)));
         }
     }
 
-    /// A session with `endpoint` was welcomed there.
+    /// Records that `endpoint` accepted a session and listed `endpoints` as the farm's
+    /// coordinators.
     pub(crate) fn welcomed(&self, endpoint: &str, endpoints: &[String]) {
         self.shared.welcome.cancel();
         self.update(|book| {
@@ -187,13 +195,13 @@ impl Cluster {
         self.learn(endpoints);
     }
 
-    /// Waits until one of them has taken the agent in for the first time.
+    /// Waits until a coordinator has accepted this agent's first session.
     pub async fn welcome(&self) {
         self.shared.welcome.cancelled().await;
     }
 
-    /// For blobs, which every replica has: one that is connected, chosen by `number`, so
-    /// that not all agents ask the leader.
+    /// Returns a service for blob requests, which every coordinator can serve. `number` selects
+    /// among the connected coordinators, so that agents do not all use the leader.
     pub fn any(&self, number: u64) -> Any {
         Any { cluster: self.clone(), number }
     }
@@ -202,12 +210,13 @@ impl Cluster {
         self.shared.inner.lock()
     }
 
-    /// Changes the book, and tells those who wait.
+    /// Applies `change` to the leader tracker and notifies waiting calls. `change` returns true if
+    /// they should retry immediately.
     fn update(&self, change: impl FnOnce(&mut Book) -> bool) {
         let mut inner = self.lock();
         let at_once = change(&mut inner.book);
         let current = inner.book.current().to_owned();
-        // Within the lock, so that the last change is the last one told.
+        // Publish while holding the lock, so that updates are seen in order.
         self.shared.place.send_if_modified(|place| {
             let moved = place.endpoint != current;
             if moved {
@@ -240,10 +249,11 @@ impl Cluster {
         }
     }
 
-    /// The channel to this endpoint.
+    /// Returns the channel to `endpoint` for `lane`, creating it if necessary.
     fn channel(&self, endpoint: &str, lane: Lane) -> Result<Channel, EndpointError> {
         let mut inner = self.lock();
-        // A socket is no slow line, and has room for so many connections only.
+        // Over a Unix socket, logs share the session's connection. The socket is fast, and it
+        // accepts only a limited number of connections.
         let is_near = lane == Lane::Logs && endpoint.starts_with("unix:");
         let is_apart = self.shared.dial.is_some() && !is_near;
         let key = (if is_apart { lane } else { Lane::Session }, endpoint.to_owned());
@@ -260,9 +270,12 @@ impl Cluster {
         Ok(channel)
     }
 
-    /// The session's connection there broke. Where another one's still stands, logs and blobs are better
-    /// off there than waiting; if it was the agent's own line, that costs them a new connection.
-    /// `is_gone`: no new one came about either, and TCP may be long in trying theirs again.
+    /// Closes the log and blob connections to `endpoint` after its session connection broke.
+    ///
+    /// This happens only if another coordinator is still connected or `is_gone` is set. If the
+    /// agent's own network was at fault, the only cost is a reconnect. `is_gone` means that
+    /// reconnecting also failed, in which case TCP could take a long time to retransmit on the old
+    /// connections.
     fn cut_bulk(&self, endpoint: &str, is_gone: bool) {
         let mut inner = self.lock();
         if (is_gone || inner.book.hears_any())
@@ -273,13 +286,13 @@ impl Cluster {
         }
     }
 
-    /// `endpoint` says who leads.
+    /// Handles a leadership announcement received from `endpoint`.
     fn told(&self, endpoint: &str, said: &v1::Leadership) {
         self.learn(&said.endpoints);
         self.update(|book| {
             book.connected(endpoint, true);
-            // By the name under which it was reached: what it calls itself may not be
-            // reachable from here.
+            // If the sender is the leader, keep the address that reached it. Its advertised address
+            // may be unreachable from this agent.
             match said.here {
                 _ if self.shared.dial.is_none() => false,
                 true => book.leads(said.term, endpoint),
@@ -288,7 +301,7 @@ impl Cluster {
         });
     }
 
-    /// Says once of each endpoint that somebody else listens there.
+    /// Logs an error, once per endpoint, if `error` shows that the server belongs to another farm.
     fn tell_of_stranger(&self, endpoint: &str, error: &Error) {
         if !tls::is_stranger(error) {
             return;
@@ -303,8 +316,8 @@ impl Cluster {
         }
     }
 
-    /// Makes the call there. Ends early where another one is asked meanwhile: the answer
-    /// of one that no longer leads may never come.
+    /// Sends `request` to `endpoint`. Except for blob requests, the call fails as soon as the
+    /// leader changes, because a former leader may never respond.
     async fn call_at(
         self,
         endpoint: String,
@@ -334,9 +347,10 @@ impl Cluster {
                 Some(status) if is_not_leader(&status) => {
                     self.update(|book| book.sent_on(&endpoint, leader_of(&status)));
                 }
-                // Or a whole fleet would end up at the leader.
+                // Keep using a busy coordinator. Otherwise all agents would end up at the leader.
                 Some(status) if budget::is_busy(&status) => (),
-                // One that was removed, or is cut off from the others, answers so for as long as it runs.
+                // A coordinator that was removed or is partitioned from its peers returns this
+                // status indefinitely.
                 Some(status) if lane == Lane::Blobs && status.code() == Code::Unavailable => {
                     self.lock().book.shun(&endpoint, Instant::now());
                 }
@@ -347,7 +361,7 @@ impl Cluster {
                 }),
             },
             Err(_) if lane == Lane::Blobs => self.lock().book.shun(&endpoint, Instant::now()),
-            // The session finds out for itself.
+            // The session detects a failed coordinator on its own connection.
             Err(_) if lane == Lane::Logs => (),
             Err(error) => {
                 self.tell_of_stranger(&endpoint, error);
@@ -381,7 +395,8 @@ impl Service<http::Request<Body>> for Cluster {
     }
 }
 
-/// Any of the coordinators.
+/// A gRPC service that sends each call to one of the connected coordinators, which need not be the
+/// leader.
 #[derive(Clone, Debug)]
 pub struct Any {
     cluster: Cluster,

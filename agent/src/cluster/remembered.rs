@@ -1,5 +1,7 @@
-//! Keeps the coordinators that an agent has learned of over its restarts: those that it was told may all
-//! have been replaced meanwhile, and nothing shows that while it runs.
+//! Saves the discovered coordinator endpoints across agent restarts.
+//!
+//! All the coordinators in the agent's configuration may be replaced while the agent runs. Without
+//! this file, the problem would surface only at the next restart.
 
 use std::path::Path;
 
@@ -7,15 +9,16 @@ use steading_base::{blocking, replace};
 
 use super::Cluster;
 
-/// In the agent's data folder: a line with its farm and those that it was told, then one for each that it knew.
+/// File in the agent's data directory. The first line holds the farm ID and the configured
+/// endpoints. Each further line holds one known endpoint.
 const FILE: &str = "coordinators";
 
 impl Cluster {
-    /// Learns at once of those that it knew when it last ran, unless that was in another farm or it was told
-    /// others then. What is answered notes what it learns from now on, and never ends.
+    /// Loads the saved endpoints, unless the farm or the configured endpoints have changed. Returns
+    /// a future that saves every later change and never completes.
     pub fn remember(&self, data_dir: &Path, farm: &str) -> impl Future<Output = ()> + use<> {
         let (path, head) = (data_dir.join(FILE), format!("{farm} {}\n", self.known().join(",")));
-        // What cannot be read was not remembered.
+        // Treat an unreadable file as empty.
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         self.learn(&Vec::from_iter(
             text.strip_prefix(&head).unwrap_or_default().lines().map(str::to_owned),

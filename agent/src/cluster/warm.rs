@@ -1,4 +1,4 @@
-//! Keeps a connection to every coordinator open, and listens on it for who leads.
+//! Keeps a connection open to every coordinator and receives leadership announcements on it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use tonic::{Code, Status};
 use super::{Cluster, Lane};
 use crate::backoff::Backoff;
 
-/// Before a coordinator is asked again that does not know the question: it is of an
-/// earlier version, and may be replaced.
+/// Delay before retrying a coordinator that does not implement `WatchLeader`. Such a coordinator
+/// runs an older version and may be upgraded.
 const OLD_VERSION_PAUSE: Duration = Duration::from_secs(60);
 
 impl Cluster {
-    /// Listens to all coordinators until `stop`.
+    /// Watches all known coordinators for leadership announcements until `stop` is cancelled.
     pub(crate) async fn keep_warm(&self, stop: CancellationToken) {
         let mut endpoints = self.shared.endpoints.subscribe();
         let mut listeners: JoinSet<String> = JoinSet::new();
@@ -34,7 +34,7 @@ impl Cluster {
                 () = stop.cancelled() => break,
                 _ = endpoints.changed() => (),
                 Some(ended) = listeners.join_next(), if !listeners.is_empty() => {
-                    // Forgotten; it may be learned again.
+                    // The endpoint was dropped. Allow a new watcher in case it is discovered again.
                     if let Ok(endpoint) = ended {
                         heard.remove(&endpoint);
                     }
@@ -44,7 +44,7 @@ impl Cluster {
         listeners.shutdown().await;
     }
 
-    /// Listens to one coordinator as long as it is known.
+    /// Watches one coordinator for as long as its endpoint is known, then returns the endpoint.
     pub(super) async fn listen(self, endpoint: String) -> String {
         let mut backoff = Backoff::default();
         while self.lock().book.knows(&endpoint) {

@@ -1,5 +1,3 @@
-//! What steps ask of their job's containers.
-
 use std::path::Path;
 
 use futures_util::future::join_all;
@@ -11,29 +9,30 @@ use super::services::Service;
 use crate::uses::NotHad;
 
 impl JobContainers {
-    /// Where the engine listens, as DOCKER_HOST says it.
+    /// Returns the engine's address in the format of `DOCKER_HOST`.
     pub(crate) async fn address(&mut self) -> Result<String, NotHad> {
         self.engine().await?;
         Ok(format!("unix://{}", self.socket.display()))
     }
 
-    /// Whether the job has an engine to itself, to which its user speaks.
+    /// Whether the job has a private engine.
     pub(crate) fn has_own(&self) -> bool {
         self.own.is_some()
     }
 
-    /// How the steps call the machine's `node`.
+    /// Makes the machine's `node` binary available in containers, and returns its path there.
     pub(crate) async fn node(&self, node: &Path) -> Result<String, NotHad> {
         self.containers()?.carry(node, "node").await
     }
 
-    /// How the steps call a program that the machine has on its PATH, if it has.
+    /// Makes the binary `name` from the machine's `path` available in containers, and returns its
+    /// path there. Returns `None` if that is not possible.
     pub(crate) async fn tool(&self, name: &'static str, path: &str) -> Option<String> {
         let program = std::env::split_paths(path).map(|dir| dir.join(name)).find(|it| it.is_file());
         self.containers().ok()?.carry(&program?, name).await.ok()
     }
 
-    /// Of whom the files of the steps have to be, if not the agent's.
+    /// Returns the host UID and GID that must own the steps' files, or `None` for the agent's user.
     pub(crate) fn user(&self) -> Option<(u32, u32)> {
         if let (Some(own), Some(steps)) = (&self.own, &self.steps) {
             return Some(own.outside(steps.user));
@@ -41,7 +40,7 @@ impl JobContainers {
         self.steps.as_ref().and_then(Container::runs_as)
     }
 
-    /// What the `job` context says of them.
+    /// Returns the `container` and `services` properties of the `job` expression context.
     pub(crate) fn context(&self) -> Object {
         let mut job = Object::new();
         let Some(network) = &self.network else { return job };
@@ -63,7 +62,7 @@ impl JobContainers {
         job
     }
 
-    /// The last that each service said, for the job's log.
+    /// Returns the end of each service's log, formatted for the job's log.
     pub(crate) async fn told(&self) -> Vec<String> {
         join_all(self.services.iter().map(Service::told)).await
     }

@@ -1,4 +1,5 @@
-//! Programs of the machine that containers get: this one, and what images may lack.
+//! Provides containers with binaries from the host: `stead` itself, and tools that an image may
+//! lack.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -11,18 +12,19 @@ use steading_base::blocking;
 use super::{Containers, portable};
 use crate::uses::NotHad;
 
-/// Where `sudo` is among the programs.
+/// Subdirectory of the binaries directory that holds the `sudo` wrapper.
 const TOOLS: &str = "tools";
 
-/// For images that have none: their steps are root.
+/// A `sudo` replacement for images without one. Steps in such images already run as root.
 const SUDO: &str = include_str!("sudo.sh");
 
 impl Containers {
-    /// Copies a program for containers, and says how they call it.
+    /// Copies a binary into the directory that containers mount, and returns its path inside
+    /// containers.
     pub(super) async fn carry(&self, program: &Path, name: &'static str) -> Result<String, NotHad> {
         let carrying = Arc::clone(&self.0.carrying).lock_owned().await;
         let (dir, from) = (self.programs(), program.to_owned());
-        // It goes on where nobody waits for it any more.
+        // The closure holds the lock, because the copy continues even if this future is dropped.
         let carry = move || {
             let _carrying = carrying;
             portable::carry(&from, name, &dir)
@@ -36,18 +38,18 @@ impl Containers {
     }
 
     pub(super) async fn program(&self) -> Result<&str, NotHad> {
-        // Also where its file was replaced since it started.
+        // `/proc/self/exe` works even if the binary on disk was replaced after the agent started.
         let own = || self.carry(Path::new("/proc/self/exe"), "steading");
         self.0.program.get_or_try_init(own).await.map(String::as_str)
     }
 
-    /// The folder of what a machine has and an image may lack, as containers call it.
+    /// Installs the `sudo` wrapper, and returns the path of its directory inside containers.
     pub(super) async fn tools(self) -> Result<String, NotHad> {
         let dir = self.programs().join(TOOLS);
         let carrying = Arc::clone(&self.0.carrying).lock_owned().await;
         let made = blocking(move || {
             let (_carrying, sudo, new) = (carrying, dir.join("sudo"), dir.join("sudo.new"));
-            // Another job's steps may run it.
+            // Do not rewrite an up-to-date wrapper, which another job may be executing.
             if fs::read_to_string(&sudo).is_ok_and(|text| text == SUDO) {
                 return Ok(());
             }
@@ -63,7 +65,7 @@ impl Containers {
         Ok(format!("{}/{TOOLS}", portable::SEEN))
     }
 
-    /// Programs for containers. It is there if the agent had any.
+    /// Returns the host directory with the binaries for containers. It is created on first use.
     pub(crate) fn programs(&self) -> PathBuf {
         self.0.data_dir.join("program")
     }

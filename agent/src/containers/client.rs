@@ -1,6 +1,8 @@
-//! Speaks to the engine that a job has to itself. Whatever listens there is the job's: it may say
-//! anything, as much as it likes, and as slowly. So each connection brings so much and lasts so
-//! long, at most.
+//! An HTTP client for a job's private container engine.
+//!
+//! The job controls the process that listens on the engine's socket, so responses are untrusted.
+//! They may be arbitrarily large or slow. This client therefore limits the size and duration of
+//! each response.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,25 +30,27 @@ use tokio::time::Sleep;
 
 use super::socket::short;
 
-/// Most that is heard and not yet used, bytes, of what is used as it comes; and of an answer that is
-/// read whole, which may take two hundred times as much memory.
+/// Limits in bytes for streamed data that has not been consumed yet, and for a response that is
+/// read whole. A parsed response can take 200 times its size in memory.
 pub(super) const HEARD_BYTES_MAX: usize = 64 << 20;
 pub(super) const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// What an engine puts before each piece that a container says.
+/// Size of the header that the engine puts before each chunk of container output.
 const AROUND_BYTES: usize = 8;
 
-/// The version that bollard is told. By a later one it would believe old engines, which call framed output raw.
+/// The API version that bollard is configured with. With a later version, bollard would trust the
+/// content type sent by old engines, which label multiplexed output as raw.
 pub(super) const OLDEST: ClientVersion = ClientVersion { major_version: 1, minor_version: 41 };
 
-/// How long an engine may take for an answer.
+/// Timeout for an ordinary response.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 
-/// What takes as long as it takes: whoever asks for it stops when nobody wants it any more.
+/// Path suffixes of streaming requests, which have no timeout. The caller cancels them when they
+/// are no longer needed.
 const LASTING: [&str; 3] = ["/attach", "/images/create", "/logs"];
 
-/// How much may still be heard of the containers that steps run in. Who used something gives it
-/// back.
+/// The number of bytes that may still be read from the engine. Consumers of container output
+/// replenish the budget.
 #[derive(Clone, Debug)]
 pub(super) struct Heard(Arc<AtomicUsize>);
 
@@ -57,16 +61,16 @@ impl Default for Heard {
 }
 
 impl Heard {
-    /// One piece, with what came around it.
+    /// Replenishes the budget after a chunk of `bytes` and its header have been consumed.
     pub(super) fn used(&self, bytes: usize) {
         let more = |left: usize| Some((left + bytes + AROUND_BYTES).min(HEARD_BYTES_MAX));
         let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 }
 
-/// `heard`: of what runs attached.
+/// Creates a client for the engine at `socket`. `heard` limits the output of attached containers.
 pub(super) fn client(socket: PathBuf, heard: Heard) -> Result<Docker, Error> {
-    // They end with the client.
+    // The connection tasks are aborted when the client is dropped.
     let connections = Arc::new(Mutex::new(JoinSet::new()));
     let ask = move |request| ask(socket.clone(), heard.clone(), Arc::clone(&connections), request);
     let (address, timeout_s) = (Some("http://engine"), ANSWER_MAX.as_secs());
@@ -74,8 +78,12 @@ pub(super) fn client(socket: PathBuf, heard: Heard) -> Result<Docker, Error> {
     Ok(unversioned(client))
 }
 
-/// Lets each engine answer in its own dialect. bollard puts a version before each path, and there is none that all take: Docker 20 and
-/// Podman end at [`OLDEST`], Docker 29 begins later. One that was agreed on would be wrong when another engine listens there.
+/// Removes the API version that bollard puts before each path, so that the engine uses its own
+/// version.
+///
+/// No version works everywhere: Docker 20 and Podman support at most [`API_VERSION`], and Docker 29
+/// requires a later one. A negotiated version would become wrong if another engine took over the
+/// socket.
 pub(super) fn unversioned(engine: Docker) -> Docker {
     let version = format!("/v{OLDEST}/");
     engine.with_request_modifier(move |mut request| {
@@ -104,7 +112,8 @@ async fn ask(
     send(&socket, (left, until), &connections, request).await
 }
 
-/// What an engine answers to a request that bollard does not know, or whose answer it does not read.
+/// Sends a GET request and returns the body. Used for endpoints that bollard does not support or
+/// whose responses it cannot parse.
 pub(super) async fn get(socket: &Path, path: &str, bytes_max: usize) -> Result<Bytes, Error> {
     let left = Heard(Arc::new(AtomicUsize::new(bytes_max)));
     let until = Some(Box::pin(tokio::time::sleep(ANSWER_MAX)));
@@ -136,24 +145,25 @@ async fn send(
     {
         let mut all = connections.lock();
         while all.try_join_next().is_some() {}
-        // Ends with the answer, or when that becomes something else. What fails, its reader hears.
+        // The task ends with the response or with a protocol upgrade. Errors reach the reader of
+        // the response.
         all.spawn(async { drop(connection.with_upgrades().await) });
     }
     Ok(sender.send_request(request).await?)
 }
 
-/// Another engine would say as much.
+/// The response exceeded its size limit. Retrying on another engine would give the same result.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the container engine's response is too large")]
 struct TooMuch;
 
-/// Whether an engine was not heard to the end.
+/// Whether `error` was caused by a response that exceeded its size limit.
 pub(super) fn is_too_much(error: &(dyn std::error::Error + 'static)) -> bool {
     let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
     inner.is_some_and(|inner| inner.is::<TooMuch>()) || error.source().is_some_and(is_too_much)
 }
 
-/// What reads of a connection, and fails beyond its bounds.
+/// The read half of a connection. Reads fail once the byte budget or the deadline is exceeded.
 #[derive(Debug)]
 struct Bounded {
     stream: OwnedReadHalf,
@@ -190,7 +200,8 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request with this, and then with more of it for as long as somebody listens.
+    /// A fake engine that responds to one request by repeating `more` until the client disconnects.
+    /// Returns the number of bytes sent.
     async fn engine(listener: UnixListener, more: &'static [u8]) -> usize {
         let (mut client, _) = listener.accept().await.unwrap();
         let _request = client.read(&mut [0; 4096]).await.unwrap();

@@ -1,4 +1,5 @@
-//! What `docker compose` starts for a job: that has a project of its own, which goes with it.
+//! Removes the resources that a job created with `docker compose`. Each job has its own Compose
+//! project, which is removed when the job ends.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -15,16 +16,16 @@ use super::made::Made;
 use super::network;
 use super::project::{Projects, beginning};
 
-/// Tells whose something is.
+/// The label in which Compose records a resource's project.
 const LABEL: &str = "com.docker.compose.project";
 
-/// What Docker calls an image that has no name.
+/// The tag that Docker reports for an untagged image.
 const UNTAGGED: &str = "<none>:<none>";
 
-/// How long an engine may take to say that a job left nothing: most never asked it.
+/// Timeout for listing a project's resources. It is short because most jobs never use the engine.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// Removes a project's containers, networks, volumes and images. False: something may be left.
+/// Removes a project's containers, networks, volumes and images. Returns false if some may remain.
 pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, project: &str) -> bool {
     let label = format!("{LABEL}={project}");
     let filters = HashMap::from([("label", vec![label.as_str()])]);
@@ -61,7 +62,8 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
     for image in built {
         let tags = image.repo_tags.into_iter().filter(|tag| tag != UNTAGGED);
         let (own, others): (Vec<_>, Vec<_>) = tags.partition(|tag| tag.contains(project));
-        // Somebody gave it a name of its own, and may want it again.
+        // Tags outside the project were added explicitly and may be used again. Keep those tags,
+        // subject to eviction.
         others.iter().for_each(|name| images.want(name, true));
         let names = if others.is_empty() { vec![image.id] } else { own };
         for name in names {
@@ -73,7 +75,8 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
     is_gone
 }
 
-/// Removes the projects of jobs in this folder that do not live. False: something may be left.
+/// Removes the Compose projects of finished jobs from the data directory with ID `folder`. Returns
+/// false if some resources may remain.
 pub(super) async fn sweep(
     engine: &Docker,
     socket: &Path,

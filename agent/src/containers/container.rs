@@ -1,4 +1,4 @@
-//! One container: what the engine is asked for, how it begins, and its end.
+//! Creates, starts and stops a container whose process 1 is a Steading supervisor.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -29,38 +29,41 @@ use crate::supervisor::{self, Supervisor};
 use crate::uses::NotHad;
 use crate::workspace::Workspace;
 
-/// A variable of an image that is for what it starts, and would change the supervisor.
+/// An image sets this variable for its own programs. It is cleared for the supervisor.
 const PRELOAD: &str = "LD_PRELOAD";
 
-/// What the supervisor needs to start processes as another user, and to end them. They have none of it.
+/// Capabilities that the supervisor needs to start and kill processes as another user. Those
+/// processes do not inherit the capabilities.
 const TO_BE_ANOTHER: [&str; 4] = ["CHOWN", "KILL", "SETGID", "SETUID"];
 
-/// What steps need besides where the agent is not root: they are, and its folders are not theirs.
+/// Additional capabilities that steps need if the agent is not root. Steps then run as root in the
+/// container, but the job's directories belong to the agent's user.
 const TO_USE_THE_AGENTS: [&str; 2] = ["DAC_OVERRIDE", "FOWNER"];
 
-/// How long a program of ours may take there: one goes through all files of a job.
+/// Timeout for changing the owner of all of a job's files from inside the container.
 const OWN_MAX: Duration = Duration::from_secs(600);
 
-/// Characters of a container's id that make its host name.
+/// Number of leading characters of a container ID that form the default host name.
 const SHORT_ID: usize = 12;
 
-/// What the engine is asked for.
+/// The parameters for creating a container.
 #[derive(Clone, Debug)]
 pub(super) struct Blueprint {
     pub(super) body: ContainerCreateBody,
     pub(super) mounts: Vec<Mount>,
     platform: String,
     environment: BTreeMap<String, String>,
-    /// As whom the image or its user wants it to run; our supervisor is root.
+    /// The user that the image or the workflow specifies. The supervisor itself runs as root.
     user: Option<String>,
-    /// What the job may use of the machine, where it is held to that.
+    /// The job's resource limits, if the agent enforces any.
     pub(super) share: Option<Share>,
-    /// What it is called, if that is free.
+    /// The container's name. It is omitted if another container already has the name.
     name: Option<String>,
 }
 
 impl Blueprint {
-    /// `network`: where the job's containers find each other, and how they reach others.
+    /// Combines an image with the workflow's options. The last argument holds the job's network and
+    /// the proxy variables.
     pub(super) fn new(
         about: &About,
         options: Options,
@@ -74,7 +77,7 @@ impl Blueprint {
             let endpoints_config = Some(HashMap::from([(network.to_owned(), own)]));
             body.networking_config = Some(NetworkingConfig { endpoints_config });
         }
-        // As GitHub's runner gives them to its containers.
+        // GitHub's runner also passes the proxy variables to its containers.
         let mut environment: BTreeMap<String, String> = proxies.collect();
         environment.extend(about.environment());
         let given = body.env.iter().flatten().filter_map(|one| one.split_once('='));
@@ -85,7 +88,8 @@ impl Blueprint {
         Self { body, mounts: Vec::new(), platform, environment, user, share: None, name }
     }
 
-    /// What the image starts is process 1, and who the image wants.
+    /// Adapts the spec for a container without a supervisor, in which the image's entrypoint is
+    /// process 1 and runs as the configured user.
     pub(super) fn plain(mut self) -> Self {
         self.body.user = self.user.take();
         let given = self.body.env.take().unwrap_or_default();
@@ -97,28 +101,29 @@ impl Blueprint {
     }
 }
 
-/// A container of which process 1 is a supervisor of ours. Whoever drops it ends it.
+/// A running container whose process 1 is a Steading supervisor. Dropping this value stops the
+/// container.
 #[derive(Debug)]
 pub(crate) struct Container {
     pub(crate) supervisor: Supervisor,
-    /// What every process there begins with.
+    /// The base environment of every process in the container.
     pub(crate) environment: BTreeMap<String, String>,
-    /// Steps that name no shell get it.
+    /// Whether `bash` is the default shell for steps.
     pub(crate) has_bash: bool,
-    /// Who runs its steps; none: root.
+    /// The UID and GID of steps, or `None` for root.
     pub(crate) user: Option<(u32, u32)>,
-    /// Other groups of theirs.
+    /// Supplementary groups of steps.
     pub(crate) groups: Vec<u32>,
-    /// This program, as it is called there.
+    /// Path of the `stead` binary inside the container.
     program: String,
-    /// What serves its way to this machine's loopback.
+    /// The ports forwarded to the host's loopback interface, each with the task that serves it.
     pub(super) doors: Vec<(u16, JoinSet<()>)>,
     pub(super) made: Made,
 }
 
 impl Containers {
-    /// Makes and starts a container. It goes when its process 1 ends, and that does when nobody
-    /// holds its input any more.
+    /// Creates and starts a supervised container. The supervisor exits when its standard input
+    /// closes, and the engine then removes the container.
     pub(super) async fn make(
         &self,
         engine: &Docker,
@@ -147,7 +152,8 @@ impl Containers {
         body.attach_stderr = Some(true);
         let host = body.host_config.get_or_insert_default();
         (host.auto_remove, host.restart_policy) = (Some(true), None);
-        // Ours reaps, too; and what is written to another one's output would reach the agent as a message.
+        // The supervisor reaps zombies itself. With a separate init process, anything written to
+        // that process's output would reach the agent as a protocol message.
         host.init = Some(false);
         let log = HostConfigLogConfig { typ: Some("none".to_owned()), config: None };
         host.log_config = Some(log);
@@ -162,7 +168,7 @@ impl Containers {
             gethostname().ok().filter(|_| is_machine).and_then(|it| it.into_string().ok());
         let hostname = body.hostname.clone().or(of_machine);
         let made = self.create(engine, blueprint).await.map_err(|why| failed("create", why))?;
-        // Engines set it so, and steps find their own container by it.
+        // Engines set `HOSTNAME` in this way, and steps use it to find their own container.
         let hostname = hostname.unwrap_or_else(|| made.id.chars().take(SHORT_ID).collect());
         environment.entry("HOSTNAME".to_owned()).or_insert(hostname);
         let begun = async {
@@ -195,7 +201,7 @@ impl Containers {
         }
     }
 
-    /// Makes a container that does not run yet.
+    /// Creates a container without starting it.
     pub(super) async fn create(
         &self,
         engine: &Docker,
@@ -205,19 +211,19 @@ impl Containers {
         body.labels.get_or_insert_default().extend(self.labels());
         let host = body.host_config.get_or_insert_default();
         if let Some(share) = share {
-            // Of what somebody asks for, no more than that.
+            // Cap the requested resources at the job's limits.
             let least = |asked: Option<i64>, most: u64| {
                 let most = i64::try_from(most).ok().filter(|most| *most > 0);
                 asked.filter(|asked| *asked > 0).into_iter().chain(most).min()
             };
             host.memory = least(host.memory, u64::from(share.memory_mib) << 20);
-            // Engines take one of the two.
+            // Engines reject a request that sets both `cpu_quota` and `nano_cpus`.
             if host.cpu_quota.is_none() {
                 host.nano_cpus = least(host.nano_cpus, u64::from(share.cpu_milli) * 1_000_000);
             }
             host.pids_limit = least(host.pids_limit, u64::from(share.processes));
         }
-        // Who puts something of their own there means that.
+        // A mount from the workflow overrides a default mount with the same target.
         let taken = |own: &Mount| {
             let binds = host.binds.iter().flatten().filter_map(|bind| bind.split(':').nth(1));
             let mounts = host.mounts.iter().flatten().filter_map(|it| it.target.as_deref());
@@ -226,13 +232,13 @@ impl Containers {
         };
         let mounts: Vec<Mount> = mounts.into_iter().filter(|own| !taken(own)).collect();
         host.mounts.get_or_insert_default().extend(mounts);
-        // Nobody labels the job's folders for containers.
+        // Disable SELinux labeling, because the job's directories are not labeled for containers.
         host.security_opt.get_or_insert_default().push("label=disable".to_owned());
         loop {
             let options = CreateContainerOptions { name: name.clone(), platform: platform.clone() };
             let options = (!platform.is_empty() || name.is_some()).then_some(options);
             match engine.create_container(options, body.clone()).await {
-                // It becomes part of a file's name.
+                // The ID becomes part of a file name.
                 Ok(made) if !made.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
                     return Err((
                         FailureClass::Config,
@@ -243,7 +249,8 @@ impl Containers {
                     ));
                 }
                 Ok(made) => return Ok(Made { engine: engine.clone(), id: made.id }),
-                // Somebody else has the name; in the job's network it has it all the same.
+                // The name is taken. Retry without it; the name still works as an alias in the
+                // job's network.
                 Err(DockerResponseServerError { status_code: 409, .. }) if name.is_some() => {
                     name = None;
                 }
@@ -252,12 +259,13 @@ impl Containers {
         }
     }
 
-    /// What its containers are told of how the agent reaches the network.
+    /// Returns the proxy variables to set in containers.
     pub(super) fn proxies(&self) -> impl Iterator<Item = (String, String)> + use<> {
         proxies(self.0.machine.is_some())
     }
 
-    /// Tells whose something of an engine's is: the agent's data folder, and where that is.
+    /// Returns the labels that identify a resource's owner: the agent's data directory, its host,
+    /// its ID and the job.
     pub(super) fn labels(&self) -> [(String, String); 4] {
         [
             (engine::LABEL.to_owned(), text(&self.0.data_dir)),
@@ -268,7 +276,7 @@ impl Containers {
     }
 }
 
-/// Leaves the container these, whatever is dropped.
+/// Ensures that the container keeps the capabilities `kept`, even if its options drop them.
 fn keep_capabilities(host: &mut HostConfig, kept: &[&str]) {
     let Some(dropped) = &mut host.cap_drop else { return };
     dropped.retain(|name| !kept.contains(&name.to_uppercase().trim_start_matches("CAP_")));
@@ -276,7 +284,7 @@ fn keep_capabilities(host: &mut HostConfig, kept: &[&str]) {
 }
 
 impl Container {
-    /// Another way to run something there, at the same time.
+    /// Returns a second handle that can run commands in this container concurrently.
     pub(super) async fn beside(&mut self) -> Result<Self, SupervisorError> {
         Ok(Self {
             supervisor: self.supervisor.beside().await?,
@@ -290,14 +298,16 @@ impl Container {
         })
     }
 
-    /// Who its steps are there, if not root. They always are where the agent is not, which could not
-    /// give them the job's folders.
+    /// Returns the UID and GID of steps in the container, or `None` for root. Steps always run as
+    /// root if the agent is not root, because such an agent cannot change the owner of the job's
+    /// directories.
     pub(crate) fn runs_as(&self) -> Option<(u32, u32)> {
         self.user.filter(|_| geteuid().is_root())
     }
 
-    /// It is in an engine of the job's own, whose control group holds it. Its user passes through the
-    /// job's folders, which are root's group's there.
+    /// Adapts the container to the job's private engine, if there is one. The container is
+    /// accounted to the engine's cgroup. A non-root user is added to group 0, which grants access
+    /// to the job's directories in that engine.
     pub(super) fn join(&mut self, own: Option<&Own>) {
         let Some(own) = own else { return };
         self.supervisor.held_by(own.group());
@@ -306,12 +316,11 @@ impl Container {
         }
     }
 
-    /// The engine's name for it.
     pub(super) fn id(&self) -> &str {
         &self.made.id
     }
 
-    /// Runs this program there, and returns what it says.
+    /// Runs `stead` with `arguments` in the container, and returns its output.
     pub(super) async fn run_own(
         &mut self,
         arguments: &[&str],
@@ -331,7 +340,7 @@ impl Container {
         }
     }
 
-    /// Whether a program is on its PATH.
+    /// Whether `name` is on the container's `PATH`.
     pub(super) async fn has(&mut self, name: &str) -> bool {
         let argv = ["/bin/sh", "-c", "command -v \"$0\"", name].map(str::to_owned).into();
         let path = self.environment.get_key_value("PATH").map(|(n, v)| (n.clone(), v.clone()));
@@ -342,8 +351,8 @@ impl Container {
         exit.is_ok_and(|exit| exit.succeeded())
     }
 
-    /// The numbers of a user, as `docker create --user` names it, and of its other groups, to which
-    /// these belong. None: root.
+    /// Resolves `user`, in the format of `docker create --user`, to a UID and GID (`None` for root)
+    /// and supplementary group IDs. The latter include `groups`.
     async fn numbers_of(
         &mut self,
         user: &str,
@@ -353,22 +362,22 @@ impl Container {
         let said = self.run_own(&words.collect::<Vec<_>>(), ANSWER_MAX).await?;
         let numbers: Option<Vec<u32>> = said.split(' ').map(|it| it.parse().ok()).collect();
         match numbers.as_deref() {
-            // The engine saw to its groups.
+            // The engine has already set the groups of root.
             Some([0, _, ..]) => Ok((None, Vec::new())),
             Some([user, group, more @ ..]) => Ok((Some((*user, *group)), more.to_vec())),
             _ => Err(format!("cannot determine the container's user: unexpected output `{said}`")),
         }
     }
 
-    /// Gives what was made in the job's folders to whoever runs this agent, who could not touch it
-    /// else.
+    /// Returns ownership of the files in the job's directories to the agent's user. An agent that
+    /// is not root could not otherwise delete them.
     pub(crate) async fn give_back(&mut self, workspace: &Workspace) {
         if !geteuid().is_root() {
             self.give_folders(&workspace.for_containers()).await;
         }
     }
 
-    /// Gives these to whom the first belongs.
+    /// Recursively changes the owner of `folders` to the owner of the first directory.
     pub(super) async fn give_folders(&mut self, folders: &[PathBuf]) {
         let folders = Vec::from_iter(folders.iter().map(|folder| text(folder)));
         let words: Vec<&str> =
@@ -381,10 +390,11 @@ impl Container {
         }
     }
 
-    /// Ends it with all that runs there, and leaves the job's files to whoever runs this agent. False:
-    /// the engine may have it still.
+    /// Kills the container's processes, returns ownership of the job's files to the agent's user,
+    /// and removes the container. Returns false if the container may still exist.
     pub(crate) async fn stop(mut self, workspace: &Workspace) -> bool {
-        // Nobody makes more, and no lease holds what follows.
+        // End the job first, so that no process creates more files and the lease does not apply to
+        // the cleanup.
         match self.supervisor.end_job().await {
             Ok(_) => self.give_back(workspace).await,
             Err(error) => {
@@ -394,7 +404,8 @@ impl Container {
         self.remove().await
     }
 
-    /// False: the engine may have it still.
+    /// Stops the supervisor and removes the container. Returns false if the container may still
+    /// exist.
     pub(super) async fn remove(self) -> bool {
         if let Err(error) = self.supervisor.stop().await {
             tracing::warn!(%error, "cannot wait for the container's supervisor to exit");
@@ -404,7 +415,8 @@ impl Container {
 }
 
 impl JobContainers {
-    /// An image was made for an action, which goes when the disk has no room.
+    /// Records an image that was built for an action, so that it can be evicted when the disk fills
+    /// up.
     pub(crate) fn made_image(&self, id: &str) {
         match (&self.own, &self.of) {
             (Some(own), _) => own.images.want(id, true),
@@ -413,7 +425,8 @@ impl JobContainers {
         }
     }
 
-    /// The same, for a step that runs beside others. The job ends them.
+    /// Returns a handle to the same containers for a step that runs concurrently with other steps.
+    /// The job remains responsible for stopping the containers.
     pub(crate) async fn beside(&mut self) -> Result<Self, SupervisorError> {
         let steps = match &mut self.steps {
             Some(steps) => Some(steps.beside().await?),

@@ -22,12 +22,13 @@ use super::socket::{listen_in, serve, short};
 use super::text;
 use crate::workspace::Workspace;
 
-/// The hidden sub-command: `PLACE PORT` opens the door and leaves who keeps it behind; `PLACE` alone
-/// is who keeps it, and has the listener as its standard input. A place is a socket's path, or
-/// `HOST:PORT`.
+/// The hidden subcommand. `TARGET PORT` binds the port, starts the forwarding process and exits.
+/// `TARGET` alone is the forwarding process, which receives the listener as its standard input. The
+/// target is a socket path or `HOST:PORT`.
 pub(crate) const SUB_COMMAND: &str = "__door";
 
-/// Connections at once, as the service takes itself.
+/// Maximum number of concurrent connections. This matches the limit of the agent's service behind
+/// the port.
 const CONNECTIONS_MAX: usize = 512;
 
 pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
@@ -48,7 +49,7 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
 fn open(port: &str, place: &OsString) -> io::Result<()> {
     let port: u16 = port.parse().map_err(io::Error::other)?;
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-        // The machine's own network, where the service is.
+        // The container uses the host's network, so the service is already reachable on this port.
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Ok(()),
         listener => OwnedFd::from(listener?),
     };
@@ -64,7 +65,8 @@ fn keep(place: &OsStr) -> io::Result<()> {
         let (inside, _) = listener.accept()?;
         let outside = match &socket {
             Some((_folder, socket)) => UnixStream::connect(socket),
-            // What follows is the same for every socket.
+            // Wrap the TCP socket in a `UnixStream`, because copying works the same on any stream
+            // socket.
             None => {
                 TcpStream::connect(&*place.to_string_lossy()).map(OwnedFd::from).map(Into::into)
             }
@@ -75,7 +77,7 @@ fn keep(place: &OsStr) -> io::Result<()> {
     }
 }
 
-/// Passes on what each says to the other, until both have ended.
+/// Copies data in both directions until both sides have closed.
 fn join(inside: &TcpStream, outside: &UnixStream) {
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -88,17 +90,19 @@ fn join(inside: &TcpStream, outside: &UnixStream) {
 }
 
 impl Container {
-    /// Has a port of its loopback lead to `HOST:PORT`.
+    /// Forwards `port` on the container's loopback interface to `place`, which is `HOST:PORT` or a
+    /// socket path.
     pub(super) async fn pass_on(&mut self, port: u16, place: &str) -> Result<(), String> {
         self.run_own(&[SUB_COMMAND, place, &port.to_string()], ANSWER_MAX).await.map(drop)
     }
 
-    /// Lets what runs there reach a port of this machine's loopback at its own.
+    /// Forwards `port` on the container's loopback interface to the same port on the host's
+    /// loopback interface.
     pub(crate) async fn open_door(&mut self, port: u16, workspace: &Workspace) -> io::Result<()> {
         if self.doors.iter().any(|(open, _)| *open == port) {
             return Ok(());
         }
-        // One for each container and port.
+        // Each combination of container and port has its own socket.
         let (socket, listener) = listen_in(workspace, &format!("door-{}-{port}", self.id()))?;
         let mut serving = JoinSet::new();
         let connect = move || tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port));

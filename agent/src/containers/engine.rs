@@ -1,4 +1,5 @@
-//! The engine that runs containers: Docker, or Podman, which speaks its language.
+//! Pulls container images through Docker or Podman, and pins each tag so that all jobs of a run use
+//! the same image.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,65 +19,65 @@ use super::wanted::Login;
 use super::login;
 use crate::uses::{NotHad, Pins};
 
-/// How an image is looked at: bollard wants the type of the options that there are none of.
+/// No options for `inspect_image`. The constant supplies the type annotation that bollard needs.
 const PLAINLY: Option<bollard::query_parameters::InspectImageOptions> = None;
 
-/// Tells whose a container or a network is: the agent's data folder.
+/// Label with the path of the data directory of the agent that owns a container or network.
 pub(super) const LABEL: &str = "steading.agent";
 
-/// Tells which machine that folder is on, as seen from which container.
+/// Label that identifies the machine and mount namespace in which that path is valid.
 pub(super) const PLACE: &str = "steading.place";
 
-/// Tells the folder by a number that is in it, wherever it is seen.
+/// Label with the data directory's random ID, which is independent of the directory's path.
 pub(super) const FOLDER: &str = "steading.folder";
 
-/// Tells which job it was.
+/// Label that identifies the job.
 pub(super) const JOB: &str = "steading.job";
 
-/// How long an engine may tell nothing new of an image that it fetches.
+/// A pull fails if the engine reports no progress for this long.
 const STALLS_MAX: Duration = Duration::from_secs(120);
 
 /// How long to wait for the registry's first response if a local image can be used instead.
 const REFRESH_MAX: Duration = Duration::from_secs(20);
 
-/// How often an image is asked for.
+/// Maximum number of attempts to pull an image.
 const PULLS_MAX: u32 = 3;
 
-/// What registries say to whom they do not give an image.
+/// Substrings of the errors with which registries deny access to an image.
 const DENIED: [&str; 3] = ["denied", "no basic auth", "unauthorized"];
 
-/// How long is waited before it is asked for again.
+/// Delay between attempts to pull an image.
 const PULL_REST: Duration = Duration::from_secs(2);
 
 /// The component by which Podman identifies itself.
 const PODMAN: &str = "Podman Engine";
 
-/// What an image's digest begins with.
+/// Prefix of an image digest.
 const DIGEST: &str = "sha256:";
 
-/// How long a registry's name for an image is: the beginning, and 64 digits.
+/// Length of an image digest: the prefix and 64 hexadecimal digits.
 const DIGEST_BYTES: usize = DIGEST.len() + 64;
 
-/// What an image that says nothing looks for programs in.
+/// `PATH` for images that do not set one.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Writes to the log of whoever wants something.
+/// A callback that writes a line to the job's log.
 pub(super) type Say<'a> = &'a (dyn Fn(&str) + Sync);
 
-/// Where images are, and who may have them.
+/// The engine and the settings with which a job pulls images.
 #[derive(Clone, Copy)]
 pub(super) struct Shelf<'a> {
     pub(super) engine: &'a Docker,
     pub(super) images: &'a Images,
     pub(super) say: Say<'a>,
-    /// Whoever runs the agent logs in for its jobs.
+    /// Whether pulls may use the `docker login` credentials of the agent's user.
     pub(super) has_logins: bool,
     /// A failed pull is an error even if an earlier pull left a copy. This is off in `stead run`,
     /// which must work offline.
     pub(super) refuses_stale: bool,
 }
 
-/// An image that is here, and what it says of its containers.
+/// A locally available image and its configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct About {
     pub(super) image: String,
@@ -84,10 +85,10 @@ pub(crate) struct About {
 }
 
 impl About {
-    /// What it gives its processes.
+    /// Returns the environment that the image defines, with a default `PATH`.
     pub(super) fn environment(&self) -> BTreeMap<String, String> {
         let given = self.config.env.iter().flatten().filter_map(|one| one.split_once('='));
-        // Only a workflow says that it is not CI.
+        // Only the workflow may override `CI`; the image may not.
         let given = given
             .filter(|it| it.0 != "CI")
             .map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -95,7 +96,8 @@ impl About {
         [path].into_iter().chain(given).collect()
     }
 
-    /// What is started with these, as `docker run` decides it.
+    /// Returns the command that `docker run` would execute with this entrypoint and these
+    /// arguments.
     pub(crate) fn command(
         &self,
         entrypoint: Option<Vec<String>>,
@@ -109,19 +111,19 @@ impl About {
     }
 }
 
-/// Which machine this is, and what it sees of its files.
+/// Identifies this machine and this process's mount namespace.
 pub(super) fn place() -> String {
     let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let view = std::fs::read_link("/proc/self/ns/mnt").unwrap_or_default();
     format!("{} {}", machine.trim(), view.display())
 }
 
-/// Brings an image, unless it is here: the one that the run's first job had. `platform`: empty for
-/// the machine's.
+/// Makes `image` available locally, pulling it if necessary. A tag resolves to the digest that the
+/// first job of the run used. An empty `platform` selects the machine's platform.
 ///
 /// # Errors
 ///
-/// Nobody has it, or it cannot be had now.
+/// The image does not exist, or the pull failed.
 pub(super) async fn pull(
     engine: Shelf<'_>,
     image: &str,
@@ -148,11 +150,12 @@ pub(super) async fn pull(
         None => {
             refresh(engine, &image, platform, login).await?;
             let brought = bring(engine, &image, platform, login).await?;
-            // Some engines give one to what was made here, too.
+            // A locally built image may have no digest to pin, although some engines assign one.
             let Some(digest) = digest_of(&brought, name) else { return Ok(about(image, brought)) };
             match pins.image(&image, Some(&digest)).await? {
                 Some(stands) if stands != digest => stands,
-                // Its tag may be another image's by the time that the job gets its turn.
+                // Refer to the image by digest, because the tag may move before the job starts its
+                // container.
                 _ => return Ok(about(format!("{name}@{digest}"), brought)),
             }
         }
@@ -184,8 +187,8 @@ async fn may_fall_back(shelf: Shelf<'_>, image: &str, local: &ImageInspect) -> b
     if let Some(identity) = &local.identity {
         return identity.pull.as_ref().is_none_or(Vec::is_empty);
     }
-    // Docker's classic image store has digests only for images of a registry. Its containerd store,
-    // which sets `descriptor`, and Podman also have digests for local builds.
+    // Docker's classic image store has digests only for images from a registry. Its containerd
+    // store, which sets `descriptor`, and Podman also have digests for local builds.
     let is_podman = async || {
         let components = shelf.engine.version().await.ok().and_then(|it| it.components);
         components.iter().flatten().any(|it| it.name == PODMAN)
@@ -193,9 +196,9 @@ async fn may_fall_back(shelf: Shelf<'_>, image: &str, local: &ImageInspect) -> b
     !shelf.images.has_pulled(image) && (local.descriptor.is_some() || is_podman().await)
 }
 
-/// By which digest a registry has the image of this name.
+/// Returns the registry digest of the image in the repository `name`.
 fn digest_of(about: &ImageInspect, name: &str) -> Option<String> {
-    // Docker says less than the whole name, Podman all of it.
+    // Docker omits the default registry and namespace from names, but Podman includes them.
     let short = |name: &str| {
         let name = name.strip_prefix("docker.io/").unwrap_or(name);
         name.strip_prefix("library/").unwrap_or(name).to_owned()
@@ -265,7 +268,7 @@ async fn create(
     });
     let options = options.platform(platform).build();
     let mut pulled = engine.create_image(Some(options), None, login);
-    // An image may be large, but something has to come of it.
+    // Time out on a lack of progress instead of total time, because images can be large.
     while let Ok(news) = tokio::time::timeout(silence_max, pulled.try_next()).await {
         silence_max = STALLS_MAX;
         if news?.is_none() {
@@ -337,8 +340,8 @@ fn failed(image: &str, error: &Error) -> NotHad {
     NotHad::new(class, format!("cannot pull image `{image}`: {}", said(error)))
 }
 
-/// Whether it would say so again, and elsewhere, too: there is no such image, or no image of that name can
-/// be, or this is nobody who may have it.
+/// Whether the error would recur on any agent: the image does not exist, its name is invalid, or
+/// access is denied.
 fn is_final(error: &Error) -> bool {
     matches!(
         error,
@@ -347,12 +350,13 @@ fn is_final(error: &Error) -> bool {
     ) || DENIED.iter().any(|why| error.to_string().contains(why))
 }
 
-/// An image's name and its tag or digest: without one the engine would bring all tags.
+/// Splits an image reference into its name and its tag or digest. The tag defaults to `latest`,
+/// because the engine would otherwise pull all tags.
 fn tagged(image: &str) -> (&str, &str) {
     if let Some((name, digest)) = image.split_once('@') {
         return (name, digest);
     }
-    // A port has a `:`, too.
+    // A `:` can also precede a registry's port.
     match image.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => (name, tag),
         _ => (image, "latest"),
@@ -379,7 +383,7 @@ mod tests {
             };
             let want = is_it.then_some(&digest);
             assert_eq!(digest_of(&of(&digest), name).as_ref(), want, "{known} by {name}");
-            // A job's own engine may say anything.
+            // A private engine is untrusted and may return a malformed digest.
             assert_eq!(digest_of(&of(&format!("{digest}0")), name), None);
         }
     }

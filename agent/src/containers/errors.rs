@@ -1,4 +1,4 @@
-//! What the errors of an engine mean, and what people are told of them.
+//! Classifies container engine errors and formats them for users.
 
 use bollard::errors::Error::{
     self, DockerContainerWaitError, DockerResponseServerError, DockerStreamError,
@@ -8,13 +8,13 @@ use steading_model::limits::shortened;
 
 use super::client::is_too_much;
 
-/// What an engine says whose disk is full.
+/// Substring of the error that an engine returns when its disk is full.
 pub(super) const FULL: &str = "no space left on device";
 
-/// Most that is told of what an engine says, bytes.
+/// Maximum length of an engine's error message as shown to users, in bytes.
 const SAID_BYTES_MAX: usize = 2 << 10;
 
-/// Whether it was the engine that said so: else it is away, or hangs.
+/// Whether the error is a response from the engine, as opposed to a connection failure or timeout.
 pub(super) fn answers(error: &Error) -> bool {
     matches!(
         error,
@@ -24,17 +24,18 @@ pub(super) fn answers(error: &Error) -> bool {
     ) || is_too_much(error)
 }
 
-/// Whether the engine says that there is no such thing.
+/// Whether the engine responded with "not found".
 pub(super) fn is_missing(error: &Error) -> bool {
     matches!(error, DockerResponseServerError { status_code: 404, .. })
 }
 
-/// What an engine says, or as much of it as people read.
+/// Formats the error, truncated to a readable length.
 pub(super) fn said(error: &Error) -> String {
     shortened(&error.to_string(), SAID_BYTES_MAX)
 }
 
-/// What an engine says, and whose fault it is: the job's, where it answers at all and has room.
+/// Returns the error's failure class and message. The job's configuration is blamed unless the
+/// engine is unreachable or out of disk space.
 pub(super) fn why(error: &Error) -> (FailureClass, String) {
     let class = match answers(error) {
         true if error.to_string().contains(FULL) => FailureClass::ImagePull,

@@ -1,5 +1,5 @@
-//! Images that this agent pulled. What was on the machine before, or was made there, is not its to
-//! remove.
+//! Tracks the images that this agent pulled, and evicts the least recently used image to free disk
+//! space. The agent never removes images that it does not track.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,10 +13,11 @@ use bollard::query_parameters::RemoveImageOptions;
 use super::Containers;
 use super::errors::is_missing;
 
-/// An image that was wanted so lately may be about to be used.
+/// An image that was requested this recently is not evicted, because a job may be about to use it.
 const REST: Duration = Duration::from_secs(600);
 
-/// A file for each image, dated when a job last wanted it.
+/// A directory with one marker file per image. The file's modification time is the image's last
+/// use.
 #[derive(Debug)]
 pub(super) struct Images {
     dir: PathBuf,
@@ -36,8 +37,8 @@ impl Images {
         self.dir.join(blake3::hash(image.as_bytes()).to_hex().as_str())
     }
 
-    /// Notes that a job wants an image. Without a note it stays, which harms less than a job that
-    /// fails.
+    /// Records that a job uses `image`. An untracked image becomes tracked only if `is_pulled` is
+    /// set. Write errors do not fail the job; at worst, the image is never evicted.
     pub(super) fn want(&self, image: &str, is_pulled: bool) {
         let path = self.note_of(image);
         if !is_pulled && !path.exists() {
@@ -53,7 +54,7 @@ impl Images {
         }
     }
 
-    /// Removes the one that no job wanted for longest. False: there is none that can go.
+    /// Removes the least recently used image. Returns false if no image can be removed.
     pub(super) async fn remove_oldest(&self, engine: &Docker) -> bool {
         let until = SystemTime::now() - REST;
         for (_, path) in self.older(until).unwrap_or_default() {
@@ -65,14 +66,14 @@ impl Images {
                     return true;
                 }
                 Err(error) if is_missing(&error) => drop(fs::remove_file(path)),
-                // A container has it.
+                // A container is probably using the image.
                 Err(error) => tracing::debug!(%error, image, "cannot remove the image"),
             }
         }
         false
     }
 
-    /// The notes from before, the oldest first.
+    /// Returns the marker files last used before `until`, oldest first.
     fn older(&self, until: SystemTime) -> io::Result<Vec<(SystemTime, PathBuf)>> {
         let mut all = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
@@ -84,7 +85,7 @@ impl Images {
         Ok(all)
     }
 
-    /// Whether the engine keeps its images on the disk of this agent's folder.
+    /// Whether the engine stores images on the same file system as the agent's data directory.
     pub(super) async fn share_disk(&self, engine: &Docker) -> bool {
         let Ok(about) = engine.info().await else { return false };
         let disk = |path: &Path| File::open(path).and_then(|folder| folder.metadata()).ok();
@@ -94,8 +95,8 @@ impl Images {
 }
 
 impl Containers {
-    /// Removes the image that no job wanted for longest, where that makes room on the disk of this
-    /// agent. False: there is none.
+    /// Removes the least recently used image, if that frees space on the agent's disk. Returns
+    /// false if nothing was removed.
     pub(crate) async fn make_room(&self) -> bool {
         let Ok((engine, _)) = self.connect().await else { return false };
         let images = &self.0.images;

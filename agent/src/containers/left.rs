@@ -1,4 +1,5 @@
-//! What services wrote into a job's folders, for an agent that is not root and could not remove it.
+//! Restores the ownership of files that services wrote into a job's directories. An agent that is
+//! not root could not otherwise delete those files.
 
 use bollard::Docker;
 use nix::unistd::geteuid;
@@ -9,7 +10,8 @@ use super::options::Options;
 use super::{Containers, mount, text};
 use crate::workspace::Workspace;
 
-/// Whether the agent has to ask for the job's files after a container with these options.
+/// Whether a container with these options can create files in the job's directories that the agent
+/// cannot delete.
 pub(super) fn may_leave_files(options: &Options, workspace: &Workspace) -> bool {
     let host = options.body.host_config.iter();
     let binds = host.clone().flat_map(|host| host.binds.iter().flatten());
@@ -19,7 +21,8 @@ pub(super) fn may_leave_files(options: &Options, workspace: &Workspace) -> bool 
     !geteuid().is_root() && binds.chain(mounts).any(|from| from.starts_with(&root))
 }
 
-/// Gives them to the agent, in a container of an image that is here. False: the engine may have that still.
+/// Changes the owner of the job's files to the agent's user, from a temporary container of the
+/// local `image`. Returns false if that container may still exist.
 pub(super) async fn give_back(
     containers: &Containers,
     engine: &Docker,

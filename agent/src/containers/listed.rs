@@ -1,5 +1,7 @@
-//! Which containers and networks an engine has. bollard reads no list in which a container has a state that it does not know,
-//! and Podman has more words for that than Docker.
+//! Lists an engine's containers and networks.
+//!
+//! Containers are listed without bollard, which rejects the whole list if one container has an
+//! unknown state. Podman has more states than Docker.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -14,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::client::{HEARD_BYTES_MAX, get};
 
-/// One of its containers.
+/// An entry in the engine's list of containers.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Listed {
@@ -22,7 +24,7 @@ pub(super) struct Listed {
     pub(super) labels: Option<HashMap<String, String>>,
 }
 
-/// Those that pass these filters, whatever they do.
+/// Lists the containers that match `filters`, in any state.
 pub(super) async fn list(
     socket: &Path,
     filters: &Value,
@@ -34,12 +36,12 @@ pub(super) async fn list(
     Ok(serde_json::from_slice(&get(socket, &path, bytes_max).await?)?)
 }
 
-/// Those of a machine's engine that have this label.
+/// Lists the containers in the machine's engine that have `label`.
 pub(super) async fn labelled(socket: &Path, label: &str) -> Result<Vec<Listed>, Error> {
     list(socket, &json!({ "label": [label] }), HEARD_BYTES_MAX).await
 }
 
-/// The networks that have this label.
+/// Lists the networks that have `label`.
 pub(super) async fn networks(engine: &Docker, label: &str) -> Result<Vec<Network>, Error> {
     let filters = HashMap::from([("label", vec![label])]);
     engine
@@ -54,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// As Podman 5.4.2 answers: `stopped` is none of Docker's words for a container.
+    /// A response from Podman 5.4.2. Docker has no `stopped` state.
     const ANSWER: &str = r#"[{"Id":"a1","Names":["/a"],"Labels":{"job":"7"},"State":"stopped"}]"#;
 
     #[tokio::test]

@@ -1,22 +1,22 @@
-//! As whom a registry is asked for an image.
+//! Looks up the registry credentials that `docker login` stored on this machine.
 
 use docker_credential::{DockerCredential, get_credential};
 use steading_base::blocking;
 
-/// What `docker login` calls the registry of images that name none.
+/// The key under which `docker login` stores credentials for Docker Hub, the default registry.
 const HUB: &str = "https://index.docker.io/v1/";
 
-/// Name and password that `docker login` left on this machine.
+/// Returns the stored user name and password for the registry of `image`.
 pub(crate) async fn known(image: &str) -> Option<(String, String)> {
     let server = server_of(image).to_owned();
-    // It may ask another program.
+    // The lookup may run a credential helper, which blocks.
     match blocking(move || get_credential(&server)).await {
         Ok(Ok(DockerCredential::UsernamePassword(name, password))) => Some((name, password)),
         _ => None,
     }
 }
 
-/// The registry of an image, as `docker login` calls it.
+/// Returns the key under which `docker login` stores credentials for the registry of `image`.
 fn server_of(image: &str) -> &str {
     match image.split_once('/') {
         Some(("docker.io", _)) => HUB,

@@ -1,4 +1,4 @@
-//! The engine of this machine: where it listens, and whether it answers.
+//! Finds the machine's container engine and tracks whether it responds.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,22 +11,23 @@ use super::client::{OLDEST, unversioned};
 use super::text;
 use crate::uses::NotHad;
 
-/// How long the engine may take to begin an answer, seconds.
+/// Timeout for the start of a response, in seconds.
 const ANSWER_S_MAX: u64 = 120;
 
-/// How long it may take to answer at all. One that hangs lets others in, and says nothing.
+/// Timeout for a ping. A hung engine accepts connections but never responds.
 const ALIVE_MAX: Duration = Duration::from_secs(10);
 
-/// What to do where none is.
+/// The error message for a machine without a reachable engine.
 const AWAY: &str = "no container engine is reachable; start Docker or the Podman socket, add this \
                     user to the socket's group, or set `DOCKER_HOST`";
 
-/// The machine's engine, for jobs that may have it.
+/// The machine's container engine, on an agent whose jobs may use it.
 #[derive(Debug)]
 pub(crate) struct Machine {
-    /// The agent takes no jobs while it is away, and another one may have them.
+    /// Whether the agent stops accepting jobs while the engine is down, so that other agents run
+    /// them.
     pub(super) is_watched: bool,
-    /// Why it did not answer when somebody last wanted it.
+    /// The error of the last connection attempt, if that attempt failed.
     away: watch::Sender<Option<String>>,
 }
 
@@ -35,11 +36,11 @@ impl Machine {
         Self { is_watched, away: watch::Sender::default() }
     }
 
-    /// The engine, and where it listens.
+    /// Connects to the engine, and returns a client and the socket path.
     ///
     /// # Errors
     ///
-    /// There is none, and what to do.
+    /// No engine is reachable. The message suggests a fix.
     pub(super) async fn connect(&self) -> Result<(Docker, PathBuf), NotHad> {
         let connected = connect(ALIVE_MAX).await;
         self.away.send_replace(connected.as_ref().err().cloned());
@@ -50,7 +51,7 @@ impl Machine {
         })
     }
 
-    /// Waits until somebody has missed it, and says why it was not there.
+    /// Waits until a connection attempt has failed, and returns its error.
     pub(super) async fn missed(&self) -> String {
         let mut away = self.away.subscribe();
         // The sender is in `self`, so waiting cannot fail.
@@ -59,11 +60,12 @@ impl Machine {
     }
 }
 
-/// The engine of this machine, or of DOCKER_HOST, and where it listens.
+/// Connects to the engine at `DOCKER_HOST` or at a standard socket, and returns a client and the
+/// socket path.
 ///
 /// # Errors
 ///
-/// Why there is none, and what to do.
+/// No engine is reachable. The message suggests a fix.
 pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), String> {
     let mut hangs = None;
     for socket in known()? {
@@ -86,7 +88,7 @@ pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), St
     Err(hangs.unwrap_or_else(|| AWAY.to_owned()))
 }
 
-/// Where an engine may be.
+/// Returns the socket paths to try.
 fn known() -> Result<Vec<PathBuf>, String> {
     let Some(host) = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty()) else {
         return Ok(sockets().collect());
@@ -97,7 +99,7 @@ fn known() -> Result<Vec<PathBuf>, String> {
     }
 }
 
-/// Where engines listen, the system's before a person's own.
+/// Returns the standard socket paths, with system-wide sockets before per-user sockets.
 fn sockets() -> impl Iterator<Item = PathBuf> {
     let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let own =

@@ -1,4 +1,4 @@
-//! What the engine has of a container: its beginning, and its end.
+//! Starts and removes a container that has been created in the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,20 +16,20 @@ use super::client::Heard;
 use super::errors::{is_missing, why};
 use crate::supervisor::Supervisor;
 
-/// How often is asked whether a container is gone, and how long that is waited for.
+/// Interval and maximum number of polls while waiting for a container to disappear.
 const GONE_POLL: Duration = Duration::from_millis(10);
 const GONE_POLLS_MAX: u32 = 1_000;
 
-/// How many times that is, until its removal is asked for again.
+/// The removal request is repeated after this many polls.
 const POLLS_PER_REMOVAL: u32 = 100;
 
-/// Most that is kept of what a supervisor says that does not begin, bytes.
+/// Maximum amount of a supervisor's stderr that is kept to explain a failed start, in bytes.
 const SAID_BYTES_MAX: usize = 4 << 10;
 
-/// How long an engine may take to end something.
+/// Timeout for short engine operations, such as removing a container.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(40);
 
-/// What the engine knows a container by.
+/// A container's ID, with the engine that holds the container.
 #[derive(Clone, Debug)]
 pub(super) struct Made {
     pub(super) engine: Docker,
@@ -37,7 +37,8 @@ pub(super) struct Made {
 }
 
 impl Made {
-    /// Listens to it before it says anything, starts it, and waits until its supervisor answers.
+    /// Attaches to the container, starts it, and waits until its supervisor responds. Attaching
+    /// first ensures that no output is lost.
     pub(super) async fn begin(&self, used: Heard) -> Result<Supervisor, (FailureClass, String)> {
         let streams = AttachContainerOptionsBuilder::default();
         let streams = streams.stream(true).stdin(true).stdout(true).stderr(true).build();
@@ -50,7 +51,7 @@ impl Made {
         });
         let said = output.map(move |piece| match piece {
             Ok(LogOutput::StdErr { message }) => {
-                // Steps can write there, too, and as much as they like.
+                // Steps can also write to this stream, so limit how much is kept.
                 let mut heard = heard.lock();
                 if heard.len() < SAID_BYTES_MAX {
                     let said = String::from_utf8_lossy(&message);
@@ -78,7 +79,8 @@ impl Made {
         }
     }
 
-    /// Returns when it is gone, or its engine does not answer: false.
+    /// Removes the container and waits until it is gone. Returns false if that could not be
+    /// confirmed in time.
     pub(super) async fn remove(&self) -> bool {
         let gone = tokio::time::timeout(ANSWER_MAX, self.remove_now()).await;
         gone.unwrap_or_else(|_| {
@@ -92,12 +94,12 @@ impl Made {
 
     async fn remove_now(&self) -> bool {
         let Self { engine, id } = self;
-        // Podman would wait for its end for ten seconds.
+        // Kill the container first. Podman would otherwise wait ten seconds for it to stop.
         let _ = engine.kill_container(id, None).await;
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         for poll in 0..GONE_POLLS_MAX {
-            // Mostly one that is not removed is about to go by itself. But Podman 5.4 removes one whose
-            // monitor was killed only when it is asked again.
+            // If the request fails, the container is usually being removed already. However, if the
+            // container's monitor was killed, Podman 5.4 needs a second request.
             if poll % POLLS_PER_REMOVAL == 0
                 && let Err(error) = engine.remove_container(id, Some(options.clone())).await
                 && !is_missing(&error)

@@ -7,7 +7,7 @@
 //!
 //! Services have no supervisor. GitHub lets a step restart a service or read its log, and the
 //! entrypoint of some images must run as process 1. Services and networks therefore outlive a
-//! killed agent, and `sweep.rs` removes them later.
+//! killed agent, and the `cleanup` module removes them later.
 
 mod asked;
 mod carried;
@@ -79,76 +79,80 @@ use crate::supervisor::LeaseHandle;
 use crate::uses::{NotHad, Pins};
 use crate::workspace::Workspace;
 
-/// Where clients of an engine look for it.
+/// The default path at which Docker clients look for the engine's socket.
 const SOCKET: &str = "/var/run/docker.sock";
 
-/// Where `docker` and `podman` look for an engine elsewhere.
+/// Environment variables that point `docker` and `podman` to a different engine.
 pub(crate) const ENGINE_VARIABLES: [&str; 2] = ["DOCKER_HOST", "CONTAINER_HOST"];
 
-/// What `docker compose` calls its project; else all jobs have one of the same name.
+/// The variable that sets the project name of `docker compose`. Without it, all jobs would share
+/// one project name.
 pub(crate) const COMPOSE: &str = "COMPOSE_PROJECT_NAME";
 
-/// Else the newer one takes Podman for an engine that cannot build, and leaves what it builds in a
-/// container.
+/// Disables BuildKit. Otherwise the Docker CLI assumes that Podman cannot build images, and leaves
+/// the built image inside a builder container.
 pub(crate) const LEGACY_BUILDER: [&str; 2] = ["DOCKER_BUILDKIT", "0"];
 
-/// How long an engine may take to answer that most jobs never asked.
+/// Timeout for checking whether an engine is running. It is short because most jobs never use an
+/// engine.
 const ASKED_MAX: Duration = Duration::from_secs(1);
 
-/// What the containers of all jobs of an agent have in common, and the job that this is for. Clones
-/// share it.
+/// Container state shared by all jobs of an agent, optionally bound to one job's Compose project.
+/// Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Containers(Arc<Shared>, Option<Arc<Project>>);
 
 #[derive(Debug)]
 struct Shared {
     data_dir: PathBuf,
-    /// The number that is in that folder; empty where none can be.
+    /// The random ID stored in the data directory, or an empty string if it could not be written.
     folder: String,
-    /// The machine's engine, if jobs may have it.
+    /// The machine's engine, if jobs may use it.
     machine: Option<Machine>,
     projects: Arc<Projects>,
     images: Images,
     turns: Turns,
     removals: Removals,
-    /// This program, as containers call it.
+    /// Path of the `stead` binary inside containers.
     program: OnceCell<String>,
-    /// No two jobs copy one at a time.
+    /// Prevents two jobs from copying a binary at the same time.
     carrying: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The containers of a job.
+/// The containers of one job.
 #[derive(Debug, Default)]
 pub struct JobContainers {
-    /// None: it may have none here.
+    /// The shared container state, the job's lease and its run's image pins. `None` if containers
+    /// are disabled on this agent.
     of: Option<(Containers, LeaseHandle, Pins)>,
-    /// The job's alone; none: the machine's.
+    /// The job's private engine. `None` if the job uses the machine's engine.
     own: Option<Arc<Own>>,
     engine: Option<Docker>,
-    /// Where that listens.
+    /// Path of the engine's socket.
     socket: PathBuf,
-    /// Where its steps run, if not on the machine.
+    /// The job container, or `None` if steps run directly on the machine.
     pub(crate) steps: Option<Container>,
     services: Vec<Service>,
-    /// Where these are in the machine's engine.
+    /// Detects a restart of the machine's engine while it runs the job's services.
     lifeline: Option<outage::Lifeline>,
-    /// The image of one that writes into the job's folders as somebody whom the agent cannot follow.
+    /// The image of a service that may write files into the job's directories that the agent's user
+    /// cannot delete.
     writer: Option<About>,
     network: Option<String>,
-    /// Its services have these ports of the machine.
+    /// The host ports reserved for the job's containers.
     turn: Option<Turn>,
-    /// What the job may use of the machine, where it is held to that.
+    /// The job's resource limits, if the agent enforces any.
     share: Option<Share>,
-    /// What the job masks; it finds out more while its steps run.
+    /// The secrets masked in the job's logs. Steps can add more.
     pub(crate) secrets: Secrets,
-    /// What `docker compose` calls all that it starts for the job.
+    /// The job's `docker compose` project name.
     pub(crate) project: String,
-    /// Its engine does not answer: what it has of the job, others sweep up.
+    /// Set when the engine stops responding. The job's containers are then left for a later sweep.
     pub(crate) is_stuck: bool,
 }
 
 impl Containers {
-    /// `machine`: its engine, if jobs may have it.
+    /// Creates the shared state. `machine` is the machine's engine, if jobs may use it.
     pub(crate) fn new(data_dir: &Path, machine: Option<Machine>) -> Self {
         let shared = Arc::new(Shared {
             data_dir: data_dir.to_owned(),
@@ -168,11 +172,11 @@ impl Containers {
         &self.0.turns
     }
 
-    /// Removes what jobs left in the engine whose agent was killed, if there is one.
+    /// Removes the containers and networks left by killed agents, if an engine is reachable.
     pub(crate) async fn begin(&self) {
         let engine = match &self.0.machine {
             Some(machine) if machine.is_watched => machine.connect().await.ok(),
-            // It may have had other jobs before.
+            // Check even without a monitored engine, because earlier jobs may have used one.
             Some(_) | None => machine::connect(ASKED_MAX).await.ok(),
         };
         if let Some((engine, socket)) = engine {
@@ -180,7 +184,7 @@ impl Containers {
         }
     }
 
-    /// The machine's engine, and where it listens.
+    /// Connects to the machine's engine, and returns a client and the socket path.
     async fn connect(&self) -> Result<(Docker, PathBuf), NotHad> {
         let machine = self.0.machine.as_ref();
         machine
@@ -191,14 +195,15 @@ impl Containers {
             .await
     }
 
-    /// Whether that engine answers now.
+    /// Whether the machine's engine currently responds.
     pub(crate) async fn answers(&self) -> bool {
         self.connect().await.is_ok()
     }
 }
 
 impl JobContainers {
-    /// `lease`: of the job's supervisor on the machine; `pins`: of its run.
+    /// Creates the container state of one job. `lease` belongs to the job's supervisor on the host,
+    /// and `pins` to the job's run.
     pub(crate) fn new(
         containers: Containers,
         lease: LeaseHandle,
@@ -210,11 +215,11 @@ impl JobContainers {
         Self { of: Some((containers, lease, pins)), share, project, ..Self::default() }
     }
 
-    /// The same, with an engine of the job's own.
+    /// Gives the job a private engine.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// The engine's directory or socket cannot be created.
     pub(crate) async fn with_own(mut self, spec: OwnSpec) -> io::Result<Self> {
         if let Some((Containers(_, Some(project)), ..)) = &self.of {
             self.own = Some(Arc::new(Own::listen(spec, project.heard.clone()).await?));
@@ -250,13 +255,14 @@ impl JobContainers {
         Ok(self.engine.clone().expect("it was put there"))
     }
 
-    /// Starts what the job wants, in which its folders have the places that they have here, and
-    /// waits until its services are ready. What was begun has to be stopped in any case. `say` hears
-    /// what it waits for. False: nobody wants it any more.
+    /// Starts the job container and the services, and waits until the services are ready.
+    ///
+    /// Progress messages go to `say`. Returns false if `unwanted` completes first. The caller must
+    /// call `stop` whatever the outcome.
     ///
     /// # Errors
     ///
-    /// There is no engine, no such image, or it cannot be started.
+    /// No engine is available, an image does not exist, or a container fails to start.
     pub(crate) async fn start(
         &mut self,
         wanted: &WantedByJob,
@@ -272,14 +278,15 @@ impl JobContainers {
         let all = wanted.steps.iter().chain(wanted.services.iter().map(|(_, service)| service));
         let all: Result<Vec<(&Wanted, Options)>, NotHad> =
             all.map(|one| Ok((one, one.options(workspace, &self.socket)?))).collect();
-        // Steps in a container find them by their names there, unless they look on the machine.
+        // Steps in a job container reach services by host name. Service ports are published only if
+        // the steps can access the host's network.
         let reaches_machine =
             all.as_ref().is_ok_and(|all| all.first().is_some_and(|(_, it)| it.reaches_machine()));
         let publish = wanted.steps.is_none() || reaches_machine;
         let ports = match &all {
             Ok(all) if publish => all.iter().flat_map(|(_, options)| options.ports()).collect(),
             Ok(all) => all[0].1.ports(),
-            // Steps for failures run all the same.
+            // Reserve the ports anyway, because steps with `if: failure()` still run.
             Err(_) if publish => wanted.ports_named(),
             Err(_) => Vec::new(),
         };
@@ -293,7 +300,7 @@ impl JobContainers {
                 engine::pull(shelf, &wanted.image, &options.platform, login, pins)
             });
             let wait = |port: u16, who: &str| {
-                // It may be somebody else's.
+                // On a shared agent, the other job may belong to another tenant, so hide its name.
                 let who = if self.own.is_some() { "another job" } else { &format!("job `{who}`") };
                 say(&format!("Waiting for port {port}, which is in use by {who} on this machine"));
             };
@@ -304,9 +311,11 @@ impl JobContainers {
             images = ready => Some(images),
             () = &mut unwanted => None,
         };
-        // Also for steps that clean up: at these ports they must not find another job's services.
+        // Keep the reservation even on failure, so that cleanup steps do not reach another job's
+        // services on these ports.
         self.turn = turn;
-        // From here on it comes to its end: what was made has to go again.
+        // The creation of containers below is not cancellable, so that everything created is
+        // recorded and can be removed.
         let Some(images) = images.transpose()? else { return Ok(false) };
         let (all, labels) = (all?, self.containers()?.labels().into());
         let network = network::create(&engine, labels).await?;
@@ -342,7 +351,8 @@ impl JobContainers {
         };
         let services = async {
             let mut begun = Vec::new();
-            // One after the other, as they are written: one may ask another as it starts.
+            // Start the services in the order of the workflow file, because one may contact another
+            // during startup.
             for (plan, (name, _)) in plans.into_iter().zip(&wanted.services) {
                 let how = (network, publish, share);
                 match Service::start(containers, &engine, name, plan, how).await {
@@ -376,12 +386,14 @@ impl JobContainers {
         }
     }
 
-    /// Whether steps may run though [`Self::start`] was given up: its engine answers, and its ports are the job's.
+    /// Whether steps may run after [`Self::start`] was abandoned. The engine must be responding,
+    /// and the job must hold its ports.
     pub(crate) const fn may_be_used(&self) -> bool {
         self.turn.is_some() && !self.is_stuck
     }
 
-    /// Gives the steps' container what jobs expect of a machine.
+    /// Makes the job container behave like a runner machine, with `sudo` and with services on
+    /// `localhost`.
     async fn make_machine(&mut self) -> Result<(), NotHad> {
         let failed = |why: String| {
             NotHad::config(format!("cannot use the job's image as a runner machine: {why}"))
@@ -395,7 +407,8 @@ impl JobContainers {
         for service in &mut self.services {
             for (own, at) in &mut service.ports {
                 let wanted: u16 = at.parse().map_err(|_| failed(format!("invalid port `{at}`")))?;
-                // Two services may have the same one, and nobody said which is where.
+                // Two services may use the same container port without specifying a host port. Take
+                // the next free port.
                 let port = (wanted..=u16::MAX).find(|port| taken.insert(*port)).unwrap_or(wanted);
                 *at = port.to_string();
                 let service = format!("{}:{own}", service.name);
@@ -405,7 +418,8 @@ impl JobContainers {
         Ok(())
     }
 
-    /// Starts a container for an action, beside the job's others. None: nobody wants it any more.
+    /// Starts the container of a Docker action in the job's network. Returns `None` if `unwanted`
+    /// completes first.
     pub(crate) async fn of_action(
         &mut self,
         image: &str,
@@ -438,19 +452,20 @@ impl JobContainers {
         Ok(Some((made, about)))
     }
 
-    /// Where images are for the job.
+    /// Returns the context for pulling this job's images.
     fn shelf<'a>(&'a self, engine: &'a Docker, say: Say<'a>) -> Result<Shelf<'a>, NotHad> {
         let images = match &self.own {
             Some(own) => &own.images,
             None => &self.containers()?.0.images,
         };
-        // A job's own engine starts empty, so its images cannot be stale.
+        // A private engine starts empty, so its images cannot be stale.
         let refuses_stale = self.own.is_none()
             && self.containers()?.0.machine.as_ref().is_some_and(|machine| machine.is_watched);
         Ok(Shelf { engine, images, say, has_logins: self.own.is_none(), refuses_stale })
     }
 
-    /// Ends them with all that runs there, and leaves the job's files to whoever runs this agent.
+    /// Removes all of the job's containers, and returns ownership of the job's files to the agent's
+    /// user.
     pub(crate) async fn stop(self, workspace: &Workspace) {
         if let Some((_, lease, _)) = &self.of {
             lease.leaves_behind().await;
@@ -477,7 +492,7 @@ impl JobContainers {
         }
         let engine = match self.engine.clone() {
             Some(engine) => Some((engine, self.socket)),
-            // Steps may have asked one that no other job wants.
+            // Steps may have used the engine directly even though the job requested no containers.
             None => machine::connect(ASKED_MAX).await.ok(),
         };
         is_gone &= match &engine {

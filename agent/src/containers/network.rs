@@ -20,35 +20,38 @@ use super::made::{ANSWER_MAX, Made};
 use super::socket::short;
 use crate::uses::NotHad;
 
-/// How many networks are tried that might be free.
+/// Maximum number of random subnets to try.
 const NETWORKS_TRIED_MAX: u32 = 20;
 
-/// Most removals that go on behind their jobs. Beyond them, a job ends when its network is gone.
+/// Maximum number of network removals in the background. Beyond this limit, a job waits for the
+/// removal of its network.
 const REMOVALS_MAX: usize = 16;
 
-/// How an agent reaches the network.
+/// The environment variables that configure HTTP proxies.
 pub(super) const PROXIES: [&str; 6] =
     ["http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
 
-/// What an agent tells its jobs of that: who logs in there is the agent alone, unless they may do with its
-/// machine what they like.
+/// Returns the agent's proxy variables to pass on to jobs. Values that contain credentials are
+/// withheld unless jobs are trusted with the whole machine.
 pub(crate) fn proxies(are_trusted: bool) -> impl Iterator<Item = (String, String)> {
     let known =
         PROXIES.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
     known.filter(move |(_, value)| are_trusted || !value.contains('@'))
 }
 
-/// Networks that the engine was asked to remove, which takes Docker a quarter of a second: longer than
-/// all else of a short job. Neither a job nor the agent waits for that. The engine goes on when who
-/// asked is gone, and what stays all the same is swept up.
+/// Network removals in progress.
+///
+/// Docker takes about 250 ms to remove a network, which is longer than all the rest of a short job,
+/// so neither the job nor the agent waits. The engine finishes the removal even if the agent exits.
+/// A later sweep removes any network that remains.
 #[derive(Debug, Default)]
 pub(super) struct Removals(Mutex<JoinSet<()>>);
 
-/// Makes a network for one job, whose containers find each other there by name.
+/// Creates a network for one job, and returns its name.
 ///
 /// # Errors
 ///
-/// What the engine says.
+/// The engine is unreachable or rejected every attempt.
 pub(super) async fn create(
     engine: &Docker,
     labels: HashMap<String, String>,
@@ -56,7 +59,8 @@ pub(super) async fn create(
     let mut tried = 0;
     loop {
         let number = steading_base::random().to_le_bytes();
-        // The engine has some thirty of its own; beyond them it is told where to look.
+        // The engine's default pools allow about thirty networks. If the first attempt fails,
+        // specify a random subnet.
         let ipam = (tried > 0).then(|| {
             let subnet =
                 format!("10.{}.{}.{}/28", 200 + number[0] % 50, number[1], number[2] & 0xf0);
@@ -71,7 +75,8 @@ pub(super) async fn create(
             ..NetworkCreateRequest::default()
         };
         match engine.create_network(wanted).await {
-            // By its name, as it stands in what the engine says of containers.
+            // Return the name, which is how the engine refers to the network when it describes
+            // containers.
             Ok(_) => return Ok(name),
             Err(error) if tried == NETWORKS_TRIED_MAX || !answers(&error) => {
                 let message =
@@ -83,7 +88,8 @@ pub(super) async fn create(
     }
 }
 
-/// Removes a network with what was made there. False: the engine may have it still.
+/// Removes a network and the containers that were created in it. Returns false if the network may
+/// still exist.
 pub(super) async fn remove(engine: &Docker, id: &str) -> bool {
     is_gone(id, async {
         empty(engine, id).await?;
@@ -93,7 +99,8 @@ pub(super) async fn remove(engine: &Docker, id: &str) -> bool {
 }
 
 impl Removals {
-    /// As [`remove`], but only until the engine is asked. `ended` hears whether it is gone.
+    /// Like [`remove`], but returns once the request has been sent. `ended` is later called with
+    /// true if the network is gone.
     pub(super) async fn begin(
         &self,
         engine: &Docker,
@@ -103,7 +110,8 @@ impl Removals {
     ) {
         let asked = async {
             empty(engine, &id).await?;
-            // bollard does not tell when a request is sent.
+            // Write the request directly, because bollard does not report when a request has been
+            // sent.
             let (_folder, place) = short(socket)?;
             let mut stream = UnixStream::connect(place).await?;
             let request = format!("DELETE /networks/{id} HTTP/1.1\r\nHost: engine\r\n\r\n");
@@ -125,7 +133,8 @@ impl Removals {
     }
 }
 
-/// Whether the engine did what it was asked, by the beginning of its answer: `HTTP/1.1 204`.
+/// Reads the start of a response, such as `HTTP/1.1 204`, and fails unless the status indicates
+/// success.
 async fn answer(mut stream: UnixStream) -> Result<(), Error> {
     let mut line = [0; 12];
     stream.read_exact(&mut line).await?;
@@ -137,7 +146,7 @@ async fn answer(mut stream: UnixStream) -> Result<(), Error> {
     }
 }
 
-/// Removes the containers that steps started there.
+/// Removes the containers that steps started in the network.
 async fn empty(engine: &Docker, id: &str) -> Result<(), Error> {
     let about = engine.inspect_network(id, None).await?;
     for container in about.containers.into_iter().flatten().map(|(id, _)| id) {
@@ -147,7 +156,8 @@ async fn empty(engine: &Docker, id: &str) -> Result<(), Error> {
             Made { engine: engine.clone(), id: container }.remove().await;
             continue;
         }
-        // Somebody else's, which a step has let in.
+        // The container is also in another network, so it does not belong to the job. Only
+        // disconnect it.
         let wanted = NetworkDisconnectRequest { container, force: Some(true) };
         engine.disconnect_network(id, wanted).await?;
     }

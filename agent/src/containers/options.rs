@@ -1,4 +1,5 @@
-//! `options:` of a container: words of `docker create`.
+//! Parses a container's `options:` key, which holds `docker create` flags, into an engine API
+//! request.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,21 +11,21 @@ use bollard::models::{
 
 use super::ports;
 
-/// What somebody asks of a container besides its image.
+/// The settings of a container other than its image.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Options {
-    /// With a `host_config`, in any case.
+    /// The request body for creating the container.
     pub(super) body: ContainerCreateBody,
-    /// As in an image; what is not said is none.
+    /// Overrides for the image's health check. Fields that the options do not set are `None`.
     pub(super) health: HealthConfig,
-    /// Other names of its in the job's network.
+    /// Additional host names of the container in the job's network.
     pub(super) aliases: Vec<String>,
     pub(super) platform: String,
-    /// What people call it.
+    /// The container name from `--name`.
     pub(super) name: Option<String>,
 }
 
-/// One letter for a longer name.
+/// Short flags and their long forms.
 const SHORT: [(char, &str); 12] = [
     ('c', "cpu-shares"),
     ('e', "env"),
@@ -40,7 +41,7 @@ const SHORT: [(char, &str); 12] = [
     ('w', "workdir"),
 ];
 
-/// Those that are true without a value.
+/// Boolean flags, which need no value.
 const SWITCHES: [&str; 9] = [
     "init",
     "interactive",
@@ -54,11 +55,11 @@ const SWITCHES: [&str; 9] = [
 ];
 
 impl Options {
-    /// Takes the words of a line.
+    /// Parses an `options:` string.
     ///
     /// # Errors
     ///
-    /// Which of them cannot be done here, and why.
+    /// A message that names the invalid or unsupported option.
     pub(super) fn read(line: &str) -> Result<Self, String> {
         let mut options = Self::default();
         let mut words = split(line, false).into_iter();
@@ -84,7 +85,7 @@ impl Options {
         Ok(options)
     }
 
-    /// The host's side of what is asked for.
+    /// Returns the request's `HostConfig`, creating it if necessary.
     pub(super) fn host(&mut self) -> &mut HostConfig {
         self.body.host_config.get_or_insert_default()
     }
@@ -126,7 +127,8 @@ impl Options {
             "health-retries" => self.health.retries = Some(number(value)?),
             "interactive" => body.open_stdin = Some(true),
             "tty" => body.tty = Some(true),
-            // It ends with its job in any case, and what it says goes to the job's log.
+            // Ignored: the container is always removed with its job, and its output goes to the
+            // job's log.
             "pull" | "rm" | "log-driver" | "log-opt" => (),
             _ => return self.set_host(name, value),
         }
@@ -208,7 +210,7 @@ impl Options {
         Ok(())
     }
 
-    /// Whether what runs there has a way to the machine's own ports.
+    /// Whether processes in the container can reach ports on the host.
     pub(super) fn reaches_machine(&self) -> bool {
         let Some(host) = &self.body.host_config else { return false };
         let mut named = host.extra_hosts.iter().flatten();
@@ -216,13 +218,13 @@ impl Options {
             || host.network_mode.as_deref() == Some("host")
     }
 
-    /// Ports of the machine that it asks for by number.
+    /// Returns the fixed host ports that the container publishes.
     pub(super) fn ports(&self) -> Vec<u16> {
         let host = self.body.host_config.as_ref();
         ports::of_machine(host.and_then(|host| host.port_bindings.as_ref()))
     }
 
-    /// `[HOST:]CONTAINER[:OPTIONS]`.
+    /// Adds a volume in the format `[HOST:]CONTAINER[:OPTIONS]`.
     pub(super) fn volume(&mut self, value: &str) {
         match value.contains(':') {
             true => push(&mut self.host().binds, value),
@@ -231,7 +233,7 @@ impl Options {
     }
 }
 
-/// What a word names, and its value where that is part of the word.
+/// Parses a flag into its long name and its inline value, if it has one.
 fn named(word: &str) -> Option<(&str, Option<String>)> {
     if let Some(long) = word.strip_prefix("--") {
         let (name, value) = long.split_once('=').map_or((long, None), |(n, v)| (n, Some(v)));
@@ -242,7 +244,7 @@ fn named(word: &str) -> Option<(&str, Option<String>)> {
     let (_, name) = SHORT.iter().find(|(short, _)| *short == letter)?;
     let rest = letters.as_str();
     if SWITCHES.contains(name) {
-        // `-it` is two of them that change nothing.
+        // Ignore any further letters, as in `-it`. Those two flags have no effect here.
         return Some((name, None));
     }
     let value = rest.strip_prefix('=').unwrap_or(rest);
@@ -304,7 +306,7 @@ fn decimal(value: &str) -> Result<f64, String> {
     value.parse().map_err(|_| format!("expected a number, found `{value}`"))
 }
 
-/// Bytes, as in `512m`.
+/// Parses a size such as `512m` into bytes.
 fn size(value: &str) -> Result<i64, String> {
     let lower = value.to_ascii_lowercase();
     let short = lower.strip_suffix("ib").or(lower.strip_suffix('b')).unwrap_or(&lower);
@@ -316,11 +318,11 @@ fn size(value: &str) -> Result<i64, String> {
     Ok((bytes * f64::from(1 << 10_u32).powi(unit.map_or(0, |(_, bits)| bits / 10))) as i64)
 }
 
-/// Nanoseconds, as in `1m30s`.
+/// Parses a duration such as `1m30s` into nanoseconds.
 fn duration(value: &str) -> Result<i64, String> {
     let wrong = || format!("expected a duration such as `1m30s`, found `{value}`");
     let (mut rest, mut whole) = (value, Duration::ZERO);
-    // As Go reads them: zero alone needs no unit.
+    // As in Go's duration syntax, a bare `0` needs no unit.
     while !rest.is_empty() && value != "0" {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
         let number: f64 = rest[..end].parse().map_err(|_| wrong())?;
@@ -342,7 +344,7 @@ fn duration(value: &str) -> Result<i64, String> {
     i64::try_from(whole.as_nanos()).map_err(|_| wrong())
 }
 
-/// `HOST[:CONTAINER[:RIGHTS]]`.
+/// Parses `HOST[:CONTAINER[:PERMISSIONS]]`.
 fn device(value: &str) -> DeviceMapping {
     let mut parts = value.split(':').map(str::to_owned);
     let path_on_host = parts.next();
@@ -351,7 +353,7 @@ fn device(value: &str) -> DeviceMapping {
     DeviceMapping { path_on_host, path_in_container, cgroup_permissions }
 }
 
-/// `no`, `always`, `unless-stopped`, or `on-failure[:TIMES]`.
+/// Parses `no`, `always`, `unless-stopped` or `on-failure[:RETRIES]`.
 fn restart(value: &str) -> Result<RestartPolicy, String> {
     let (name, times) = value.split_once(':').map_or((value, None), |(n, t)| (n, Some(t)));
     let name = name.parse().map_err(|_| format!("unknown restart policy `{value}`"))?;
@@ -370,7 +372,7 @@ fn gpus(value: &str) -> Result<DeviceRequest, String> {
     Ok(DeviceRequest { count, capabilities, ..DeviceRequest::default() })
 }
 
-/// `NAME=SOFT[:HARD]`.
+/// Parses `NAME=SOFT[:HARD]`.
 fn ulimit(value: &str) -> Result<ResourcesUlimits, String> {
     let (name, limits) = value.split_once('=').ok_or("expected `NAME=SOFT:HARD`")?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
@@ -378,7 +380,7 @@ fn ulimit(value: &str) -> Result<ResourcesUlimits, String> {
     Ok(ResourcesUlimits { name: Some(name.to_owned()), soft, hard })
 }
 
-/// `type=bind,source=PATH,target=PATH,readonly`.
+/// Parses a mount such as `type=bind,source=PATH,target=PATH,readonly`.
 fn mount(value: &str) -> Result<Mount, String> {
     let mut mount = Mount { typ: Some(MountType::VOLUME), ..Mount::default() };
     for part in value.split(',') {

@@ -1,4 +1,5 @@
-//! An engine that goes away under a job's services: steps on the machine only see that nobody answers.
+//! Detects that the container engine failed or restarted while it ran a job's services. Steps on
+//! the host see only that the services stopped responding.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -10,14 +11,15 @@ use tokio::net::UnixStream;
 use super::JobContainers;
 use super::services::Service;
 
-/// Asks for what happens to the engine itself, which is next to nothing.
+/// Subscribes to daemon events. These are rare, so the connection stays almost idle.
 const EVENTS: &[u8] =
     b"GET /events?filters=%7B%22type%22%3A%5B%22daemon%22%5D%7D HTTP/1.1\r\nHost: engine\r\n\r\n";
 
-/// Most reads by which its end is looked for.
+/// Maximum number of reads when checking whether the connection has closed.
 const READS_MAX: usize = 64;
 
-/// A connection that ends with the engine's process. Another one may answer at its socket by the time that somebody asks.
+/// A connection that closes when the engine's process exits. A ping cannot detect a restart,
+/// because a new engine may already be listening on the socket.
 #[derive(Debug)]
 pub(super) struct Lifeline(UnixStream);
 
@@ -36,20 +38,22 @@ impl Lifeline {
 }
 
 impl JobContainers {
-    /// Whether the machine's engine has let the job's services down, and if so whether another agent may
-    /// do better. One that does not answer is asked no more for this job.
+    /// Checks whether an outage of the machine's engine affected the job's services. If so, returns
+    /// a message and whether the job should be retried on another agent. An unresponsive engine is
+    /// not contacted again for this job.
     pub(crate) async fn outage(&mut self) -> Option<(&'static str, bool)> {
         let (lifeline, (containers, ..)) = self.lifeline.as_ref().zip(self.of.as_ref())?;
         let is_watched = containers.0.machine.as_ref().is_some_and(|it| it.is_watched);
         if self.is_stuck || !containers.answers().await {
-            // What runs in the job's own container has to be ended first, however long that takes.
+            // A job container must still be stopped, however long the engine takes.
             self.is_stuck |= self.steps.is_none();
             return Some((
                 "the container engine that runs the job's services is not responding",
                 is_watched,
             ));
         }
-        // They may have outlived it, one may end by itself, and a proxy may end what is idle.
+        // Require both signs. Services can survive an engine restart, a service can exit by itself,
+        // and a proxy can close an idle connection.
         let has_ended = async || join_all(self.services.iter().map(Service::end)).await;
         (lifeline.is_cut()
             && !self.services.is_empty()

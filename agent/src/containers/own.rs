@@ -10,12 +10,12 @@
 //!   the permissions of the job's steps. A shared engine behind a request filter would not be safe,
 //!   because the agent would have to trust image metadata and perform operations on the machine on
 //!   the job's behalf.
-//! - The job can replace the process that listens on the engine's socket, so `client.rs` limits the
-//!   size and duration of the engine's responses.
+//! - The job can replace the process that listens on the engine's socket, so the agent's client
+//!   limits the size and duration of the engine's responses.
 //! - The cost is that every job pulls its images again.
-//! - Workflows expect Docker, so the agent makes up for Podman's differences: health checks
-//!   (`podman_checks.rs`), containers that run as `$(id -u)` (`runtime.sh`), plain HTTP registries
-//!   on localhost, and the path of the machine's Docker socket.
+//! - Workflows expect Docker, so the agent makes up for Podman's differences: health checks,
+//!   containers that run as `$(id -u)` (`runtime.sh`), plain HTTP registries on localhost, and the
+//!   path of the machine's Docker socket.
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, Permissions};
@@ -47,54 +47,55 @@ use crate::uids;
 use crate::uses::NotHad;
 use crate::view::View;
 
-/// Where its folder is for the engine: Podman's own files have a place of 50 letters at most, or
-/// whoever waits for a container does so for 20 seconds after its end.
+/// Where the engine's directory is mounted in the engine's view. The path must be short: if
+/// Podman's runtime directory exceeds 50 characters, waiting for a container takes an extra 20
+/// seconds.
 pub(crate) const ENGINE_PLACE: &str = "/runner/engine";
 
-/// What else the engine is told of the agent's environment, besides how to reach the network.
+/// Variables that the engine inherits from the agent, in addition to the proxy variables.
 const PASSED: [&str; 3] = ["PATH", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 
-/// Names a file that says how registries are reached. The job may see something else at its place, so
-/// the engine gets a copy.
+/// The variable that names the registry configuration file. The engine gets a copy of the file,
+/// because the original path may be hidden in the job's mount view.
 const REGISTRIES: &str = "CONTAINERS_REGISTRIES_CONF";
 const OWN_REGISTRIES: &str = "registries.conf";
 
-/// Connections of a job's clients at once.
+/// Maximum number of concurrent connections from the job's clients.
 const CONNECTIONS_MAX: usize = 512;
 
-/// How long it may take to listen, and how often it is looked for.
+/// Timeout for the engine's startup, and the interval at which it is polled.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(5);
 
-/// How much of what it says last is told if it does not begin, bytes.
+/// How much of the end of the engine's output is reported if it fails to start, in bytes.
 const SAID_BYTES_MAX: usize = 2 << 10;
 
-/// What it takes to start one.
+/// The parameters for starting a private engine.
 #[derive(Debug)]
 pub(crate) struct OwnSpec {
-    /// Its own alone.
+    /// The directory for this engine's data.
     pub(crate) folder: PathBuf,
-    /// Where the job finds it. No job can put anything else there.
+    /// The socket that the job connects to. Jobs cannot replace this path.
     pub(crate) socket: PathBuf,
     pub(crate) user: u32,
     pub(crate) program: Vec<String>,
-    /// Variables by which its processes are known.
+    /// Environment variables that identify the engine's processes.
     pub(crate) marks: Vec<(String, String)>,
     pub(crate) confinement: Confinement,
-    /// Most processes that it may have, threads too.
+    /// Maximum number of processes and threads.
     pub(crate) processes: Option<u32>,
-    /// What the job sees, and what the engine needs besides.
+    /// The job's mount view, plus the mounts that the engine needs.
     pub(crate) view: View,
-    /// None: it is only tried.
+    /// The job's lease. `None` when the agent only tests whether an engine can start.
     pub(crate) lease: Option<LeaseHandle>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Own {
     engine: Arc<Engine>,
-    /// Passes the job's clients on to it.
+    /// The task that forwards the job's connections to the engine.
     serving: Mutex<JoinSet<()>>,
-    /// Runs it.
+    /// The task that runs the engine.
     running: Mutex<JoinSet<()>>,
     pub(super) images: Images,
 }
@@ -103,17 +104,17 @@ pub(crate) struct Own {
 struct Engine {
     spec: OwnSpec,
     heard: Heard,
-    /// Somebody speaks to it.
+    /// Cancelled on the first request, which starts the engine.
     wanted: CancellationToken,
-    /// How it began, and that this is known.
+    /// The outcome of startup, and a token that is cancelled once the outcome is known.
     begun: OnceLock<Result<Docker, String>>,
     settled: CancellationToken,
-    /// Nobody wants it any more.
+    /// Cancelled to stop the engine.
     over: CancellationToken,
 }
 
 impl Own {
-    /// Listens for the job.
+    /// Listens on the job's socket. The engine starts on the first connection.
     pub(crate) async fn listen(spec: OwnSpec, heard: Heard) -> io::Result<Self> {
         let (folder, socket, user) = (spec.folder.clone(), spec.socket.clone(), spec.user);
         let made = blocking(move || make(&folder, &socket, user)).await;
@@ -143,25 +144,26 @@ impl Own {
         Ok(Self { engine, serving: Mutex::new(serving), running: Mutex::new(running), images })
     }
 
-    /// How to speak to it.
+    /// Starts the engine if necessary, and returns a client for it.
     pub(super) async fn client(&self) -> Result<Docker, NotHad> {
         let begun = self.engine.begin().await;
-        // Another agent may have one.
+        // Classify this as an infrastructure failure, because another agent may be able to start an
+        // engine.
         begun.map_err(|message| NotHad::new(FailureClass::AgentLost, message))
     }
 
-    /// Where the job's clients find it.
+    /// Returns the socket that the job's clients connect to.
     pub(crate) fn socket(&self) -> PathBuf {
         self.engine.spec.socket.clone()
     }
 
-    /// What holds it with all that runs there.
+    /// Returns the cgroup of the engine and its containers.
     pub(super) fn group(&self) -> Option<SlotGroup> {
         self.engine.spec.confinement.group.clone()
     }
 
-    /// Who somebody in its containers is outside. All belong to root's group there, which passes
-    /// through the job's folder.
+    /// Maps a container user to its UID and GID on the host. Every container user is in root's
+    /// group there, which grants access to the job's directory.
     pub(super) fn outside(&self, user: Option<(u32, u32)>) -> (u32, u32) {
         let own = self.engine.spec.user;
         let others = uids::subordinate(own).zip(user.map(|(user, _)| user));
@@ -169,7 +171,7 @@ impl Own {
         (other.map_or(own, |(first, user)| first + user - 1), own)
     }
 
-    /// Ends it with all that runs there, and removes what it had.
+    /// Kills the engine and its containers, and deletes its data.
     pub(crate) async fn stop(&self) {
         self.serving.lock().await.shutdown().await;
         self.engine.over.cancel();
@@ -186,7 +188,7 @@ impl Own {
     }
 }
 
-/// Starts one, and ends it.
+/// Tests whether a private engine works on this machine, by starting and stopping one.
 pub(crate) async fn try_own(spec: OwnSpec) -> io::Result<()> {
     let own = Own::listen(spec, Heard::default()).await?;
     let begun = own.engine.begin().await.map(drop);
@@ -194,7 +196,7 @@ pub(crate) async fn try_own(spec: OwnSpec) -> io::Result<()> {
     begun.map_err(io::Error::other)
 }
 
-/// Its folder, which no job may change, and the socket for the job.
+/// Creates the engine's directory, which jobs cannot modify, and binds the job's socket.
 fn make(folder: &Path, socket: &Path, user: u32) -> io::Result<std::os::unix::net::UnixListener> {
     if folder.exists() {
         remove_tree(folder)?;
@@ -206,14 +208,15 @@ fn make(folder: &Path, socket: &Path, user: u32) -> io::Result<std::os::unix::ne
     let _ = fs::remove_file(socket);
     let (_folder, place) = short(socket)?;
     let listener = std::os::unix::net::UnixListener::bind(place)?;
-    // Others in containers are of the same group.
+    // Allow group access for non-root users in containers.
     fs::set_permissions(socket, Permissions::from_mode(0o660))?;
     chown(socket, Some(user), Some(user))?;
     Ok(listener)
 }
 
 impl Engine {
-    /// Waits until it is there, or cannot be: then that is so for the whole job.
+    /// Starts the engine if necessary, and waits for the outcome. A failed start is not retried
+    /// during the job.
     async fn begin(&self) -> Result<Docker, String> {
         self.wanted.cancel();
         self.settled.cancelled().await;
@@ -223,7 +226,7 @@ impl Engine {
             .unwrap_or_else(|| Err("the job's container engine has stopped".to_owned()))
     }
 
-    /// What is told first counts.
+    /// Records the outcome of startup. Only the first call has an effect.
     fn settle(&self, begun: Result<Docker, String>) {
         let is_new = self.begun.set(begun).is_ok();
         if is_new && let Some(Err(why)) = self.begun.get() {
@@ -232,7 +235,8 @@ impl Engine {
         self.settled.cancel();
     }
 
-    /// Runs it from when it is wanted until it is not. Returns why it ended.
+    /// Waits for the first request, then runs the engine until it exits or is stopped. Returns the
+    /// reason why it ended.
     async fn run(&self) -> String {
         tokio::select! {
             () = self.wanted.cancelled() => (),
@@ -288,7 +292,7 @@ impl Engine {
         Ok(Command { argv, env, cwd: "/".into(), ..Command::default() })
     }
 
-    /// Asks until it answers.
+    /// Pings the engine until it responds.
     async fn answers(&self) -> Docker {
         loop {
             let engine = client(self.spec.folder.join(SOCKET), self.heard.clone());
@@ -302,15 +306,15 @@ impl Engine {
     }
 }
 
-/// What it is told of the agent's environment.
+/// Returns the engine's environment variables.
 fn environment(folder: &Path) -> Result<Vec<(String, String)>, String> {
     let known = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
     let mut passed: Vec<(String, String)> = PASSED.iter().filter_map(known).collect();
-    // The job can read it.
+    // Omit proxy credentials, because the job can read the engine's environment.
     passed.extend(proxies(false));
     if let Some(file) = std::env::var_os(REGISTRIES) {
         let own = folder.join(OWN_REGISTRIES);
-        // Whoever may read the file itself.
+        // The copy is created with default permissions, regardless of who may read the original.
         let copied = fs::read(&file).and_then(|text| fs::write(&own, text));
         copied.map_err(|error| format!("`{}`: {error}", Path::new(&file).display()))?;
         passed.push((REGISTRIES.to_owned(), format!("{ENGINE_PLACE}/{OWN_REGISTRIES}")));
@@ -318,7 +322,7 @@ fn environment(folder: &Path) -> Result<Vec<(String, String)>, String> {
     Ok(passed)
 }
 
-/// The end of what somebody says.
+/// An output sink that keeps only the end of the output.
 #[derive(Debug, Default)]
 struct Tail(VecDeque<u8>);
 

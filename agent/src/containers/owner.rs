@@ -1,4 +1,5 @@
-//! Whose files are, between a container and its machine.
+//! Hidden subcommands that run inside a container to resolve user names and to change the owner of
+//! files.
 
 use std::ffi::OsString;
 use std::fs;
@@ -9,14 +10,16 @@ use std::process::ExitCode;
 
 use steading_base::if_there;
 
-/// The hidden sub-command that gives folders with all below them to whom the first belongs: else the agent could
-/// not remove what root made in a container, where it is not root itself.
+/// The hidden subcommand that recursively changes the owner of directories to the owner of the
+/// first directory. An agent that is not root needs it to delete files that root created in a
+/// container.
 pub(crate) const SUB_COMMAND: &str = "__owner";
 
-/// The one that says the numbers of a user and its group: `NAME`, `NUMBER`, or `USER:GROUP`.
+/// The hidden subcommand that resolves `NAME`, `UID` or `USER:GROUP` to numeric IDs.
 pub(crate) const USER_COMMAND: &str = "__user";
 
-/// Says whom a name means in this system. The groups behind it are the user's, too.
+/// Prints the UID, the GID and the supplementary group IDs of the user in the first argument.
+/// Further arguments are additional groups.
 pub(crate) fn user_main(arguments: &[OsString]) -> ExitCode {
     let arguments: Vec<_> = arguments.iter().map(|it| it.to_string_lossy()).collect();
     let Some((wanted, more)) = arguments.split_first() else { return ExitCode::FAILURE };
@@ -41,7 +44,8 @@ pub(crate) fn user_main(arguments: &[OsString]) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Groups that name the user among their members; none where a group was asked for.
+/// Returns the groups that list the user as a member. The result is empty for the form
+/// `USER:GROUP`.
 fn groups_of(wanted: &str, users: &str, groups: &str) -> Vec<u32> {
     let mut names = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
     let named = names.find(|line| line.get(2) == Some(&wanted));
@@ -52,7 +56,8 @@ fn groups_of(wanted: &str, users: &str, groups: &str) -> Vec<u32> {
     lines.filter(is_member).filter_map(|line| line.get(2)?.parse().ok()).collect()
 }
 
-/// Lines are `NAME:x:NUMBER:…`, of users with their group behind.
+/// Resolves `USER[:GROUP]` to a UID and GID. `users` and `groups` are the contents of `/etc/passwd`
+/// and `/etc/group`.
 fn numbers_of(wanted: &str, users: &str, groups: &str) -> Option<(u32, u32)> {
     let (user, group) = wanted.split_once(':').map_or((wanted, None), |(u, g)| (u, Some(g)));
     let find = |name: &str, lines: &str| {
@@ -96,7 +101,7 @@ fn give_below(folder: &Path, owner: (u32, u32)) -> io::Result<()> {
         let given = lchown(entry.path(), Some(owner.0), Some(owner.1)).and_then(|()| {
             if entry.file_type()?.is_dir() { give_below(&entry.path(), owner) } else { Ok(()) }
         });
-        // It may have gone meanwhile.
+        // The file may have been deleted in the meantime.
         if_there(given)?;
     }
     Ok(())

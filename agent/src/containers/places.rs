@@ -1,4 +1,4 @@
-//! Where containers see folders of the machine.
+//! Maps the job's directories on the host to their paths inside containers.
 
 use std::path::{Path, PathBuf};
 
@@ -7,34 +7,35 @@ use bollard::models::{HostConfig, Mount, MountType};
 use super::{SOCKET, text};
 use crate::workspace::{HOME_OF_IMAGES, Workspace};
 
-/// Where workflows look for the machine's engine.
+/// Paths at which workflows expect the machine's Docker socket.
 const ENGINES: [&str; 2] = [SOCKET, "/run/docker.sock"];
 
-/// RUNNER_TEMP of an action that is an image.
+/// `RUNNER_TEMP` inside a Docker action.
 const TEMP: &str = "/github/runner_temp";
-/// Its workspace, and the files that the agent writes for steps.
+/// Paths inside a Docker action of the workspace and of the file commands, such as `GITHUB_OUTPUT`.
 pub(crate) const WORKSPACE_OF_IMAGES: &str = "/github/workspace";
 pub(crate) const FILES_OF_IMAGES: &str = "/github/file_commands";
 
-/// Where an action that is an image finds one of the job's folders.
+/// One of the job's directories, with its mount point inside a Docker action.
 #[derive(Clone, Debug)]
 pub(crate) struct ActionPlace {
     pub(super) outside: PathBuf,
-    /// As the job's steps call it.
+    /// The directory's path as the job's steps see it.
     pub(crate) seen: PathBuf,
     pub(crate) inside: String,
 }
 
 impl ActionPlace {
-    /// A folder that the engine finds where the job does.
+    /// Creates a mount for a directory that has the same path for the engine and for the job's
+    /// steps.
     pub(crate) fn new(folder: &str, inside: &str) -> Self {
         Self { outside: folder.into(), seen: folder.into(), inside: inside.to_owned() }
     }
 
-    /// As on GitHub.
+    /// Returns the mounts that GitHub's runner gives to a Docker action.
     pub(crate) fn all(workspace: &Workspace) -> Vec<Self> {
         let seen = workspace.seen();
-        // Those that lie in another one come before it.
+        // Nested directories come before their parents.
         let places = [
             (&seen.workspace, WORKSPACE_OF_IMAGES),
             (&workspace.home_of_images(), "/github/home"),
@@ -50,14 +51,15 @@ impl ActionPlace {
     }
 }
 
-/// What the job's steps call a path that something in one of its containers has printed.
+/// Translates a path printed inside one of the job's containers to the path that the job's steps
+/// see.
 pub(crate) fn as_steps_call(workspace: &Workspace, path: &Path) -> PathBuf {
     let temps = [&workspace.seen().temp, Path::new(TEMP)];
     let in_home = |temp: &Path| path.strip_prefix(temp.join(HOME_OF_IMAGES)).ok();
     if let Some(inside) = temps.into_iter().find_map(in_home) {
         return workspace.home_of_images().join(inside);
     }
-    // This machine may be such a container itself.
+    // The agent may itself run in such a container, so leave the job's real paths unchanged.
     if path.starts_with(workspace.root()) {
         return path.to_owned();
     }
@@ -71,9 +73,11 @@ pub(crate) fn as_steps_call(workspace: &Workspace, path: &Path) -> PathBuf {
     ActionPlace::all(workspace).into_iter().find_map(known).unwrap_or_else(|| path.to_owned())
 }
 
-/// The job's folders where they are, and where GitHub has them; and the engine's socket.
+/// Returns the default mounts: the job's directories at their host paths and at GitHub's paths, and
+/// the engine's socket.
 pub(super) fn mounts(workspace: &Workspace, socket: &Path, repository: &str) -> Vec<Mount> {
-    // Each by itself: above them nobody on this machine may look, and there anybody may.
+    // Mount each directory separately. Their parent is private on the host, but must be readable by
+    // all users in the container.
     let mut mounts: Vec<Mount> =
         workspace.for_containers().iter().map(|folder| mount(folder, &text(folder))).collect();
     mounts.push(mount(socket, SOCKET));
@@ -84,12 +88,12 @@ pub(super) fn mounts(workspace: &Workspace, socket: &Path, repository: &str) -> 
     mounts
 }
 
-/// What a workflow mounts it calls as its steps do, and the engine is told where that is. Who asks for the
-/// machine's engine by its path gets the job's: that is what it would be on GitHub.
+/// Translates the sources of a workflow's mounts from the paths that steps see to host paths. The
+/// standard Docker socket maps to the job's engine, which matches the behaviour on GitHub.
 pub(super) fn find_sources(host: &mut HostConfig, workspace: &Workspace, socket: &Path) {
     let found = |from: &str| match ENGINES.contains(&from) {
         true => text(socket),
-        // GitHub's runner asks from within the workspace.
+        // GitHub's runner resolves relative paths against the workspace.
         false => match Path::new(from).strip_prefix(".") {
             Ok(below) => text(&workspace.outside(&workspace.seen().workspace.join(below))),
             Err(_) => text(&workspace.outside(Path::new(from))),

@@ -1,5 +1,7 @@
-//! Podman leaves it to systemd to look how containers do, which no job has: here somebody else asks for
-//! that, or whoever waits until one is healthy would wait for ever.
+//! Triggers the health checks of containers in a private engine.
+//!
+//! Podman relies on systemd timers for health checks, and jobs have no systemd. Without this
+//! module, waiting for a healthy container would never end.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -12,14 +14,14 @@ use tokio::time::{Instant, sleep, timeout};
 use super::client::{ANSWER_BYTES_MAX, get};
 use super::listed::{Listed, list};
 
-/// How often is looked for containers that have a check.
+/// Interval between scans for containers that have a health check.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How often a container is checked that does not say it, and how long that may take.
+/// The default and maximum interval between health checks, and the timeout of one check.
 const INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
-/// Asks the engine to check its containers, each when that is due.
+/// Runs each container's health check whenever it is due.
 pub(super) async fn keep_checked(engine: &Docker, socket: &Path) -> ! {
     let mut due = HashMap::new();
     let checked = json!({ "health": ["starting", "healthy", "unhealthy"], "status": ["running"] });
@@ -36,7 +38,7 @@ pub(super) async fn keep_checked(engine: &Docker, socket: &Path) -> ! {
                 }
             };
             if Instant::now() >= at {
-                // Docker's own interface has no word for it.
+                // The Docker API has no endpoint for this, so use Podman's own API.
                 let path = format!("/v4.0.0/libpod/containers/{id}/healthcheck");
                 let _ = timeout(CHECK_MAX, get(socket, &path, ANSWER_BYTES_MAX)).await;
                 at = Instant::now() + interval;

@@ -16,23 +16,23 @@ use elb::{DynamicTag, Elf, ElfPatcher};
 use nix::unistd::{SysconfVar, sysconf};
 use steading_cas::remove_tree;
 
-/// Where containers see the folder of these programs.
+/// Where the directory with these binaries is mounted in containers.
 pub(super) const SEEN: &str = "/.steading";
 
-/// The C library finds names of users and hosts with these, where it does not itself.
+/// Libraries that glibc may load at run time to resolve user and host names.
 const ASKED_LATER: [&str; 3] = ["libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2"];
 
-/// Copies a program below `dir`, unless it is there, and says how containers call it. `name`: of it
-/// alone in this folder. Blocks.
+/// Copies `program` into `dir` unless a current copy exists, and returns its path inside
+/// containers. `name` must be unique within `dir`. This function blocks.
 pub(super) fn carry(program: &Path, name: &str, dir: &Path) -> io::Result<String> {
     let about = fs::metadata(program)?;
     let key = format!("{name}-{:x}-{:x}", about.mtime(), about.size());
     let (folder, inside) = (dir.join(&key), format!("{SEEN}/{key}"));
     if !folder.exists() {
         fs::create_dir_all(dir)?;
-        // Also for those who are not root there, whatever the agent's umask is.
+        // Make the directory readable by non-root container users, regardless of the agent's umask.
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
-        // Of versions that run no more, or of a start that was killed.
+        // Delete copies of older versions and incomplete copies.
         for old in fs::read_dir(dir)? {
             let old = old?;
             if old.file_name().to_string_lossy().starts_with(&format!("{name}-")) {
@@ -48,15 +48,16 @@ pub(super) fn carry(program: &Path, name: &str, dir: &Path) -> io::Result<String
     Ok(format!("{inside}/{name}"))
 }
 
-/// Writes the program into a folder with all that it loads, which it will look for in `inside`.
+/// Copies the program and its libraries into `folder`, and patches the program to load them from
+/// `inside`.
 fn put(program: &Path, (folder, name): (&Path, &str), inside: &str) -> io::Result<()> {
     let to = folder.join(name);
-    // In memory: it is read and written in many small pieces.
+    // Patch in memory, because patching makes many small reads and writes.
     let mut file = Cursor::new(fs::read(program)?);
     let elf = Elf::read(&mut file, page_bytes()).map_err(io::Error::other)?;
     let mut patcher = ElfPatcher::new(elf, file);
     if patcher.read_interpreter().map_err(io::Error::other)?.is_none() {
-        // It needs nothing.
+        // The binary is statically linked.
         return copy(program, &to);
     }
     let mut loader = None;
@@ -76,7 +77,8 @@ fn put(program: &Path, (folder, name): (&Path, &str), inside: &str) -> io::Resul
     let (loader, inside) = (CString::new(loader)?, CString::new(inside)?);
     let patched = patcher
         .set_interpreter(&loader)
-        // For the libraries of its libraries, too, and whatever LD_LIBRARY_PATH says.
+        // Unlike `RUNPATH`, `RPATH` also applies to indirect dependencies and takes precedence over
+        // `LD_LIBRARY_PATH`.
         .and_then(|()| patcher.remove_dynamic_tag(DynamicTag::Runpath))
         .and_then(|()| patcher.set_dynamic_tag(DynamicTag::Rpath, inside.as_c_str()))
         .and_then(|()| patcher.finish());
@@ -84,7 +86,7 @@ fn put(program: &Path, (folder, name): (&Path, &str), inside: &str) -> io::Resul
     fs::set_permissions(&to, Permissions::from_mode(0o755))
 }
 
-/// How large a page of memory is.
+/// Returns the memory page size.
 fn page_bytes() -> u64 {
     let known = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
     known.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(4 << 10)
@@ -95,8 +97,8 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::set_permissions(to, Permissions::from_mode(0o755))
 }
 
-/// What a program loads, by the names that it looks for, its loader among them. The loader says so
-/// itself.
+/// Returns the name and path of each library that `program` loads, including the dynamic loader.
+/// The loader itself produces the list, as for `ldd`.
 fn libraries(program: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let said = Command::new(program)
         .env_clear()
@@ -104,7 +106,7 @@ fn libraries(program: &Path) -> io::Result<Vec<(String, PathBuf)>> {
         .stdin(Stdio::null())
         .output()?;
     let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    // `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)`
+    // Each line is `NAME => PATH (ADDRESS)` or `PATH (ADDRESS)`.
     let loaded = said.lines().filter_map(|line| {
         let line = line.trim().rsplit_once(" (").map_or(line.trim(), |(line, _)| line);
         let (name, path) = line.split_once(" => ").unwrap_or((line, line));

@@ -1,4 +1,5 @@
-//! Ports of containers: how they are written, and whose turn it is at one of the machine's.
+//! Parses port mappings, and reserves host ports so that jobs that need the same port run one at a
+//! time.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -13,25 +14,25 @@ use nix::unistd::geteuid;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Most ports that one entry may stand for.
+/// Maximum number of ports in one range.
 const RANGE_MAX: u16 = 1_000;
 
-/// A port of a container, and where the machine has it.
+/// A container port and its binding on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Port {
-    /// `5432/tcp`.
+    /// The container port and protocol, such as `5432/tcp`.
     container: String,
-    /// Of the machine; none: any that is free.
+    /// The host port, or `None` for any free port.
     pub(super) host: Option<u16>,
-    /// The address that it listens at; empty: all.
+    /// The host address to bind, or an empty string for all addresses.
     ip: String,
 }
 
-/// Reads `[IP:][HOST:]CONTAINER[/PROTOCOL]`, where ports may be ranges.
+/// Parses `[IP:][HOST:]CONTAINER[/PROTOCOL]`. Ports may be ranges.
 ///
 /// # Errors
 ///
-/// What is wrong with it, for people.
+/// A message for the user that describes the expected format.
 pub(super) fn read(text: &str) -> Result<Vec<Port>, String> {
     let wrong = || format!("invalid port `{text}`: expected a value such as `5432` or `8080:80`");
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
@@ -62,7 +63,8 @@ pub(super) fn read(text: &str) -> Result<Vec<Port>, String> {
 }
 
 impl Port {
-    /// Asks for it. The engine wants it said twice. `publish`: on the machine, too.
+    /// Exposes the port in `body`. With `publish`, also binds it on the host, for which the engine
+    /// needs a separate entry.
     pub(super) fn add_to(self, body: &mut ContainerCreateBody, publish: bool) {
         let Self { container, host, ip } = self;
         body.exposed_ports.get_or_insert_default().push(container.clone());
@@ -76,59 +78,61 @@ impl Port {
     }
 }
 
-/// Those of the machine that a container asks for by number.
+/// Returns the fixed host ports in `bindings`.
 pub(super) fn of_machine(bindings: Option<&PortMap>) -> Vec<u16> {
     let all = bindings.into_iter().flat_map(|bindings| bindings.values().flatten().flatten());
     all.filter_map(|binding| binding.host_port.as_ref()?.parse().ok()).collect()
 }
 
-/// Who has which port of the machine: jobs take turns. Clones share it.
+/// Tracks which job holds each host port. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Turns(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// By port, what is told of its job.
+    /// Maps each reserved port to the name of the job that holds it.
     taken: Mutex<BTreeMap<u16, String>>,
     given: Notify,
 }
 
-/// Ports that a job has.
+/// The host ports that one job holds. Dropping this value releases them.
 #[derive(Debug)]
 pub(crate) struct Turn {
     turns: Turns,
     ports: Vec<u16>,
-    /// What tells other agents of the same user.
+    /// Lock files that reserve the ports against other agents of the same user.
     _locks: Vec<File>,
 }
 
-/// How often another agent's port is asked for again.
+/// Interval between attempts to reserve a port that another agent holds.
 const LOOK: Duration = Duration::from_millis(250);
 
 impl Turns {
-    /// Whether a job has it, of this agent or another.
+    /// Whether a job of this or another agent holds `port`.
     pub(crate) fn is_taken(&self, port: u16) -> bool {
         let lock = folder_of_locks().and_then(|it| File::open(it.join(port.to_string())).ok());
         self.0.taken.lock().contains_key(&port)
             || lock.is_some_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
 
-    /// Waits until all of them are free, and takes them at once: who has some waits for no others.
-    /// `wait` hears whom it waits for.
+    /// Waits until all `ports` are free, and reserves them for the job `who`. No port is held while
+    /// waiting, which prevents deadlocks. `wait` is called with the contested port and the name of
+    /// its holder.
     pub(crate) async fn take(
         &self,
         mut ports: Vec<u16>,
         who: &str,
         mut wait: impl FnMut(u16, &str),
     ) -> Turn {
-        // For TCP and UDP, or at two addresses: the second lock would wait for the first.
+        // A port can appear twice, for TCP and UDP or for two addresses. The second lock would then
+        // wait for the first.
         ports.sort_unstable();
         ports.dedup();
         let mut told = false;
         loop {
             let given = self.0.given.notified();
             tokio::pin!(given);
-            // Before it is looked: what is given meanwhile counts.
+            // Register before checking, so that a concurrent release is not missed.
             given.as_mut().enable();
             let first = {
                 let mut taken = self.0.taken.lock();
@@ -164,8 +168,8 @@ impl Turns {
     }
 }
 
-/// Takes the ports among all agents of this user, or says who has one. Where there can be no locks,
-/// an engine says that a port is taken.
+/// Locks `ports` against other agents of the same user, or returns a contested port and its holder.
+/// If lock files cannot be created, the engine reports any conflict later.
 fn lock_all(ports: &[u16], who: &str) -> Result<Vec<File>, (u16, String)> {
     let Some(folder) = ports.first().and_then(|_| folder_of_locks()) else { return Ok(Vec::new()) };
     let mut locks = Vec::new();

@@ -1,6 +1,8 @@
-//! All that a job has in the engine goes by one name, which is its project's for `docker compose`,
-//! too. Nothing of a job that lives is left over; what is left of one that does not, an agent of a farm
-//! sweeps up at once, and else the next job that wants a container.
+//! Gives each job a unique name, which labels its resources in the engine and is also its
+//! `docker compose` project name.
+//!
+//! Resources whose name belongs to no running job are leftovers. An agent in a farm removes
+//! leftovers immediately. Otherwise the next job that needs a container removes them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,32 +15,32 @@ use tokio::time::Instant;
 
 use super::client::Heard;
 
-/// How long what an engine cannot remove is left alone.
+/// Delay before retrying to remove resources that the engine could not remove.
 const REST: Duration = Duration::from_secs(600);
 
-/// Those of the jobs that live.
+/// The projects of the running jobs, and the state of the sweep for leftovers.
 #[derive(Debug, Default)]
 pub(super) struct Projects {
     live: Mutex<BTreeSet<String>>,
-    /// How many have left something.
+    /// Number of finished jobs that may have left resources behind.
     pub(super) left: AtomicU64,
     pub(super) more_left: tokio::sync::Notify,
-    /// One more than there were of them at the last look.
+    /// The value of `left` at the last sweep, plus one. Zero means that a sweep is still needed.
     pub(super) swept: tokio::sync::Mutex<u64>,
-    /// When to look again, if something stayed.
+    /// When to sweep again, if the last sweep could not remove everything.
     pub(super) again: Mutex<Option<Instant>>,
 }
 
-/// That of one job, which lives as long as somebody has this.
+/// The project of one job. The job counts as running until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Project {
     pub(super) name: String,
-    /// How much its containers may say that nobody has used yet.
+    /// Limits the unconsumed output of the job's containers.
     pub(super) heard: Heard,
     all: Arc<Projects>,
-    /// The engine has nothing of it any more.
+    /// Set once all of the job's resources have been removed from the engine.
     pub(super) is_gone: AtomicBool,
-    /// The job has asked for a container.
+    /// Set once the job has used the machine's engine.
     pub(super) has_asked: AtomicBool,
 }
 
@@ -55,7 +57,7 @@ impl Projects {
         }
     }
 
-    /// A sweep has ended, or a part of it.
+    /// Records the outcome of a sweep or of a part of it, and schedules a retry after a failure.
     pub(super) fn swept(&self, is_gone: bool) {
         if !is_gone {
             *self.again.lock() = Some(Instant::now() + REST);
@@ -79,7 +81,7 @@ impl Drop for Project {
     }
 }
 
-/// How the names of all jobs begin that had this folder.
+/// Returns the common prefix of the project names of the data directory with ID `folder`.
 pub(super) fn beginning(folder: &str) -> String {
     format!("job-{folder}-")
 }

@@ -1,5 +1,5 @@
-//! Starts Podman as a job's user, in a user namespace where root is that user: it has the rights
-//! of the job's steps, and no more.
+//! Starts Podman in a user namespace in which root maps to the job's user. Podman therefore has the
+//! same permissions as the job's steps.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, Permissions};
@@ -19,25 +19,27 @@ use nix::unistd::{Gid, Uid, dup2_stdin, dup2_stdout, setgroups, setresgid, setre
 
 use crate::uids::{SUBORDINATES, subordinate};
 
-/// The hidden sub-command: `FOLDER USER PROCESSES`. It begins as root; the second one of itself, `USER`, becomes
-/// the engine.
+/// The hidden subcommand. With the arguments `DIRECTORY USER PROCESSES`, it runs as root and sets
+/// up the namespace. It starts a second instance with only `USER`, which becomes the engine.
 pub(crate) const SUB_COMMAND: &str = "__engine";
 
-/// In the folder: where it listens, and what belongs to the job's user.
+/// Names in the engine's directory: the socket, the socket's temporary name, and the subdirectory
+/// that the job's user owns.
 pub(super) const SOCKET: &str = "engine";
 const NEW: &str = "new";
 const OWN: &str = "own";
 
-/// Where an engine that is started by systemd finds its socket.
+/// The file descriptor on which systemd's socket activation passes the first socket.
 const FIRST_PASSED: i32 = 3;
 
-/// Where version 2 of control groups is all that there is.
+/// This file exists only on machines that use cgroup v2 exclusively.
 const UNIFIED: &str = "/sys/fs/cgroup/cgroup.controllers";
 
 const SETTINGS: &str = ".config/containers";
 const REGISTRIES: &str = ".config/containers/registries.conf.d";
 
-/// The rest of a script that begins with what it needs to know.
+/// Body of the wrapper script for the OCI runtime. The script's variables are prepended when it is
+/// written.
 const RUNTIME: &str = include_str!("runtime.sh");
 
 pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
@@ -62,9 +64,10 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-/// Makes the namespace's users and waits for the engine's end.
+/// Starts the engine process, writes its UID and GID maps, and waits for it to exit.
 fn start(folder: &Path, user: u32, processes: Option<u64>) -> io::Result<ExitCode> {
-    // By a name that is never too long for a socket. No job may change this folder.
+    // Use relative paths to stay within the length limit of socket paths. Jobs cannot modify this
+    // directory.
     std::env::set_current_dir(folder)?;
     let listener = UnixListener::bind(NEW)?;
     fs::set_permissions(NEW, Permissions::from_mode(0o600))?;
@@ -72,10 +75,11 @@ fn start(folder: &Path, user: u32, processes: Option<u64>) -> io::Result<ExitCod
     for path in [NEW, OWN] {
         chown(path, Some(user), Some(user))?;
     }
-    // Whoever finds it can connect.
+    // Rename last, so that the socket is usable as soon as it appears.
     fs::rename(NEW, SOCKET)?;
     if let Some(max) = processes {
-        // Of all users in the namespace together. It does not count for root.
+        // The limit covers all users in the namespace together. It does not apply to the host's
+        // root user.
         setrlimit(Resource::RLIMIT_NPROC, max, max)?;
     }
     let (mut ours, theirs) = UnixStream::pair()?;
@@ -88,8 +92,8 @@ fn start(folder: &Path, user: u32, processes: Option<u64>) -> io::Result<ExitCod
     ours.read_exact(&mut [0])?;
     let first = subordinate(user)
         .ok_or_else(|| io::Error::other("the job's user has no subordinate user IDs"))?;
-    // Files may be given to the job's own number there, but not to the job, who is root: that would
-    // be the same user twice.
+    // Map the job's numeric UID to a spare ID, so that files can be assigned to that UID in the
+    // namespace. The job's real user is already mapped to root and cannot be mapped twice.
     let (others, spare) = (SUBORDINATES - 1, first + SUBORDINATES - 1);
     let map = format!("0 {user} 1\n1 {first} {others}\n{user} {spare} 1\n");
     for name in ["uid_map", "gid_map"] {
@@ -105,9 +109,9 @@ fn start(folder: &Path, user: u32, processes: Option<u64>) -> io::Result<ExitCod
 }
 
 fn become_engine(user: u32) -> io::Result<ExitCode> {
-    // Here, and not by whoever starts it: the kernel lets nobody trace a process that was root until
-    // it starts another program. The job could make it start one outside of the namespace, where
-    // some have rights that its steps never get.
+    // Drop root here instead of in the parent. The kernel forbids tracing a process that changed
+    // its user until the process calls `exec`. A job that could trace this process could make it
+    // execute a privileged program outside the namespace.
     become_user(user)?;
     set_dumpable(false)?;
     unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
@@ -117,7 +121,7 @@ fn become_engine(user: u32) -> io::Result<ExitCode> {
     drop(outside);
     dup2_stdout(io::stderr())?;
     become_user(0)?;
-    // Not closed when the engine begins.
+    // The duplicate has no close-on-exec flag, so Podman inherits it.
     let passed = fcntl(io::stdin(), FcntlArg::F_DUPFD(FIRST_PASSED))?;
     if passed != FIRST_PASSED {
         return Err(io::Error::other(format!(
@@ -134,7 +138,7 @@ fn become_engine(user: u32) -> io::Result<ExitCode> {
         .env("TMPDIR", home.join("tmp"))
         .env("LISTEN_FDS", "1")
         .env("LISTEN_PID", id().to_string())
-        // As it says to itself once it has made the namespace.
+        // Podman sets these variables for itself after it has created a user namespace.
         .env("_CONTAINERS_USERNS_CONFIGURED", "done")
         .env("_CONTAINERS_ROOTLESS_UID", id_outside()?)
         .env("_CONTAINERS_ROOTLESS_GID", id_outside()?)
@@ -149,7 +153,7 @@ fn become_user(user: u32) -> io::Result<()> {
     Ok(setresuid(user, user, user)?)
 }
 
-/// Who root is outside.
+/// Returns the host UID to which root in this namespace maps.
 fn id_outside() -> io::Result<String> {
     let map = fs::read_to_string("/proc/self/uid_map")?;
     let id = map.split_ascii_whitespace().nth(1);
@@ -161,7 +165,7 @@ fn write_settings(home: &Path, user: u32) -> io::Result<()> {
     for folder in ["run", "tmp", SETTINGS, REGISTRIES] {
         fs::create_dir_all(home.join(folder))?;
     }
-    // As Docker takes them, which may be services of the job.
+    // Like Docker, allow plain HTTP for local registries, which may be services of the job.
     let local = ["localhost", "127.0.0.1"]
         .map(|name| format!("[[registry]]\nlocation = \"{name}\"\ninsecure = true\n"));
     fs::write(home.join(REGISTRIES).join("local.conf"), local.concat())?;
@@ -171,12 +175,12 @@ fn write_settings(home: &Path, user: u32) -> io::Result<()> {
         Some((*program, at.into_iter().find(|at| at.is_file())?))
     };
     let is_unified = Path::new(UNIFIED).exists();
-    // crun refuses a machine that has both versions.
+    // crun does not work on machines that mount both cgroup v1 and v2.
     let names = if is_unified { ["crun", "runc"] } else { ["runc", "crun"] };
     let (name, runtime) = names.iter().find_map(known).ok_or_else(|| {
         io::Error::other("Podman requires `crun` or `runc`, but neither is on PATH")
     })?;
-    // The job's control group holds its containers as well; no engine has to make some.
+    // The job's cgroup already contains its containers, so the engine need not create cgroups.
     let containers = if is_unified && name == "crun" { "cgroups=\"disabled\"\n" } else { "" };
     let own = home.join("runtime");
     fs::write(&own, format!("#!/bin/sh\nruntime={runtime:?} user={user}\n{RUNTIME}"))?;

@@ -1,6 +1,7 @@
-//! What a job has running beside its steps: databases and the like. They are the engine's, as on
-//! GitHub: a step may restart one, or read its log. An agent that was killed leaves them to the next
-//! one, see [`super::sweep`].
+//! Service containers, such as databases, that run alongside a job's steps.
+//!
+//! As on GitHub, services are ordinary containers, so a step can restart a service or read its log.
+//! If the agent is killed, the next agent's sweep removes the services.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,50 +24,50 @@ use crate::limits::Share;
 use crate::sandbox::listening::listening_of;
 use crate::uses::NotHad;
 
-/// How much of what a service says is kept, and how much of the end of that is shown.
+/// How much of a service's log the engine keeps, and how much of its end appears in the job's log.
 const LOG_KEPT: &str = "10m";
 const LOG_LINES_MAX: usize = 5_000;
 const LOG_BYTES_MAX: usize = 1 << 20;
 
-/// How long is waited before a service is asked for the first time whether it is ready, and at most
-/// before it is asked again. (An engine waits for the whole interval, mostly ten seconds.)
+/// Initial and maximum delay between readiness checks. The engine would wait for the whole health
+/// interval, typically ten seconds.
 const FIRST_CHECK: Duration = Duration::from_millis(200);
 const CHECK_REST_MAX: Duration = Duration::from_millis(800);
 
-/// What an engine does where nobody says else.
+/// The engine's defaults for health checks.
 const INTERVAL: Duration = Duration::from_secs(30);
 const RETRIES: u32 = 3;
 
-/// When GitHub's runner asks the engine how a service does, seconds after its start: whatever the
-/// engine thought in between, nobody saw.
+/// The times at which GitHub's runner polls a service's health, in seconds after its start. An
+/// unhealthy state between two polls goes unnoticed on GitHub.
 const LOOKS_S: [u64; 6] = [2, 6, 14, 30, 62, 126];
 
-/// How long any may take: as long as a job.
+/// Upper bound on the wait for a service to become ready. This equals the default job timeout.
 const READY_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// How long a service without a check may take to listen.
+/// How long to wait for a service without a health check to listen on its ports.
 const LISTENS_MAX: Duration = Duration::from_secs(5);
 
-/// How long an engine may take to see that one has ended which does not.
+/// How long to wait for the engine to report the exit of a service that is not listening.
 const ENDS_MAX: Duration = Duration::from_millis(600);
 
-/// Most of what a check says that is told, bytes.
+/// Maximum amount of a health check's output that is reported, in bytes.
 const CHECK_BYTES_MAX: usize = 4 << 10;
 
-/// A service that was started.
+/// A started service container.
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) name: String,
-    /// Where its ports are, by their own numbers.
+    /// Maps each container port to its host port.
     pub(super) ports: BTreeMap<String, String>,
-    /// Of each of these it has to listen at one.
+    /// Groups of ports. The service is listening once at least one port of each group is open.
     listens: Vec<Vec<u16>>,
     health: HealthConfig,
     made: Made,
 }
 
 impl Service {
-    /// Starts what the image says, or who wants it. `publish`: its ports are the machine's, too.
+    /// Creates and starts a service. With `publish`, its ports are also bound on the host.
     pub(super) async fn start(
         containers: &Containers,
         engine: &Docker,
@@ -92,16 +93,17 @@ impl Service {
         let own = wanted.env.iter().map(|(name, value)| format!("{name}={value}"));
         let env = options.body.env.get_or_insert_default();
         env.extend(own);
-        // As GitHub's runner tells every container.
+        // GitHub's runner sets these variables in every container.
         for name in ["CI", "GITHUB_ACTIONS"] {
             if !env.iter().any(|given| given.split('=').next() == Some(name)) {
                 env.push(format!("{name}=true"));
             }
         }
-        // People look for them by their image, which GitHub's names have in them.
+        // Include the image in the container's name, as GitHub does, because workflows search for
+        // services that way.
         let image: String = wanted.image.chars().filter(char::is_ascii_alphanumeric).collect();
         let number = steading_base::random() as u32;
-        // Engines want a letter or a digit first.
+        // A container name must start with a letter or a digit.
         let first = name.trim_start_matches(|it: char| !it.is_ascii_alphanumeric());
         options.name.get_or_insert_with(|| format!("{first}_{image}_{number:08x}"));
         let mut blueprint =
@@ -129,7 +131,7 @@ impl Service {
         let inspected = engine.inspect_container(&service.made.id, None).await;
         let bound = inspected.ok().and_then(|about| about.network_settings?.ports);
         for (port, bindings) in bound.filter(|_| publish).or(asked).into_iter().flatten() {
-            // The image has others that nobody asked for.
+            // Skip ports that the image exposes but the workflow did not publish.
             if publish && bindings.is_none() {
                 continue;
             }
@@ -140,7 +142,7 @@ impl Service {
             service.ports.insert(number, host);
         }
         if service.listens.is_empty() {
-            // Images name more than they use.
+            // Images often expose more ports than they use, so any one of them is enough.
             let known = about.config.exposed_ports.iter().flatten();
             let known: Vec<u16> = known.filter_map(|port| connected_at(port)).collect();
             service.listens.extend((!known.is_empty()).then_some(known));
@@ -148,9 +150,9 @@ impl Service {
         Ok(service)
     }
 
-    /// Waits until something listens at each of its ports, for a while: GitHub's machines take their time
-    /// before the first step, so that services without a check are mostly there.
-    /// Whether it does then.
+    /// Waits briefly until the service listens on its ports, and returns whether it does. GitHub's
+    /// runners are slow to reach the first step, so workflows rely on services without a health
+    /// check being up by then.
     async fn listens(&self) -> bool {
         let (pid, until) = (self.pid().await, Instant::now() + LISTENS_MAX);
         while let Some(is_open) = self.is_open(pid)
@@ -169,13 +171,15 @@ impl Service {
         inspected.ok().and_then(|about| about.state?.pid).filter(|pid| *pid > 0)
     }
 
-    /// Whether something listens at each of its ports now; none where that cannot be seen.
+    /// Whether the service currently listens on its ports, or `None` if the agent cannot inspect
+    /// its sockets.
     fn is_open(&self, pid: Option<i64>) -> Option<bool> {
         let open = listening_of(pid?)?;
         Some(self.listens.iter().all(|some| some.iter().any(|port| open.contains(port))))
     }
 
-    /// Waits until its check succeeds, or where it has none until it listens. `say`: to the job's log.
+    /// Waits until the health check passes or, if there is no check, until the service listens.
+    /// `say` writes to the job's log.
     pub(super) async fn ready(&self, say: Say<'_>) -> Result<(), NotHad> {
         let Some(test) = test_of(&self.health) else {
             let listens = self.listens().await;
@@ -185,7 +189,8 @@ impl Service {
                 how = self.end().await;
             }
             if let Some(how) = how {
-                // As on GitHub: some only do something first.
+                // As on GitHub, this is not an error. Some services only perform a setup task and
+                // exit.
                 say(&format!("##[warning]service `{}` is not running: {how}", self.name));
                 say(&self.told().await);
             }
@@ -199,7 +204,8 @@ impl Service {
         let timeout = time(self.health.timeout, INTERVAL);
         let retries = self.health.retries.and_then(|n| u32::try_from(n).ok()).filter(|n| *n > 0);
         let retries = retries.unwrap_or(RETRIES);
-        // When the engine would have given up, and somebody had seen it.
+        // Give up when GitHub would: at its first poll after the engine has marked the service
+        // unhealthy.
         let until = time(self.health.start_period, Duration::ZERO);
         let until = until.saturating_add(interval.saturating_mul(retries)).min(READY_MAX);
         let look = LOOKS_S.into_iter().map(Duration::from_secs).find(|look| *look >= until);
@@ -208,8 +214,9 @@ impl Service {
         let (pid, engines_first) = (self.pid().await, Instant::now() + interval.min(READY_MAX));
         loop {
             tokio::time::sleep(rest).await;
-            // Images of databases fill them through a server without a port, which passes the usual checks and is then
-            // stopped. An engine never meets it: its first check comes after an interval.
+            // Database images initialize through a temporary server that opens no port but passes
+            // the usual health checks. The engine's first check comes a full interval later and
+            // misses that server. An earlier success therefore counts only if the ports are open.
             let counts = Instant::now() >= engines_first || self.is_open(pid) != Some(false);
             let failure = match tokio::time::timeout(timeout, check(&self.made, &test)).await {
                 Ok(Ok(())) if counts => return Ok(()),
@@ -237,12 +244,12 @@ impl Service {
         NotHad::config(format!("service `{name}` is not ready: {why}"))
     }
 
-    /// The engine's name for it.
+    /// Returns the container's ID.
     pub(super) fn id(&self) -> &str {
         &self.made.id
     }
 
-    /// How it ended, if it did.
+    /// Describes how the service exited, or returns `None` if it has not exited.
     pub(super) async fn end(&self) -> Option<String> {
         let Made { engine, id } = &self.made;
         let state = engine.inspect_container(id, None).await.ok()?.state?;
@@ -252,20 +259,20 @@ impl Service {
         })
     }
 
-    /// The end of what it said, for the job's log.
+    /// Returns the end of the service's log as a collapsible group for the job's log.
     pub(super) async fn told(&self) -> String {
         let (name, said) = (&self.name, self.log().await);
         let said = said.trim_end();
         format!("##[group]Logs of service `{name}`\n{said}\n##[endgroup]\n")
     }
 
-    /// The end of what it said, and how it ended if it did.
+    /// Returns the end of the service's log, followed by its exit status if it has exited.
     async fn log(&self) -> String {
         let tail = LOG_LINES_MAX.to_string();
         let options = LogsOptionsBuilder::default().stdout(true).stderr(true).tail(&tail);
         let mut pieces = self.made.engine.logs(&self.made.id, Some(options.build()));
         let (mut said, until) = (Vec::new(), Instant::now() + ANSWER_MAX);
-        // For an engine, a long line is several.
+        // The engine counts a long line as several lines.
         let (mut lines, mut is_cut) = (0, false);
         while let Ok(Some(Ok(piece))) = tokio::time::timeout_at(until, pieces.next()).await {
             said.extend_from_slice(&piece.into_bytes());
@@ -278,7 +285,7 @@ impl Service {
         }
         let mut said = String::from_utf8_lossy(&said).into_owned();
         if is_cut || lines >= LOG_LINES_MAX {
-            // Half of a secret is not masked.
+            // Drop the partial first line, because a truncated secret would not be masked.
             let whole = said.split_once('\n').map_or("", |(_, whole)| whole);
             said = format!("(earlier lines omitted)\n{whole}");
         }
@@ -291,19 +298,19 @@ impl Service {
         said
     }
 
-    /// Ends it. What it had is thrown away. False: the engine may have it still.
+    /// Removes the container and its data. Returns false if the container may still exist.
     pub(super) async fn stop(self) -> bool {
         self.made.remove().await
     }
 }
 
-/// The number of a port that somebody can connect to.
+/// Returns the number in a value such as `5432/tcp`, or `None` for protocols other than TCP.
 fn connected_at(port: &str) -> Option<u16> {
     let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
     number.parse().ok().filter(|_| protocol == "tcp")
 }
 
-/// What the options say comes first.
+/// Merges health check settings. The workflow's options override the image's settings.
 fn merged(own: HealthConfig, of_image: Option<HealthConfig>) -> HealthConfig {
     let of_image = of_image.unwrap_or_default();
     HealthConfig {
@@ -316,7 +323,7 @@ fn merged(own: HealthConfig, of_image: Option<HealthConfig>) -> HealthConfig {
     }
 }
 
-/// The command of a check. None: there is none.
+/// Returns the health check's command, if there is one.
 fn test_of(health: &HealthConfig) -> Option<Vec<String>> {
     let (kind, words) = health.test.as_deref()?.split_first()?;
     match kind.as_str() {
@@ -328,7 +335,7 @@ fn test_of(health: &HealthConfig) -> Option<Vec<String>> {
     }
 }
 
-/// Runs a command in a container that has to succeed.
+/// Runs a health check in the container. Returns its output as the error if it fails.
 async fn check(made: &Made, test: &[String]) -> Result<(), String> {
     let config = ExecConfig {
         cmd: Some(test.to_vec()),
@@ -354,7 +361,7 @@ async fn check(made: &Made, test: &[String]) -> Result<(), String> {
         Ok((Some(0), _)) => Ok(()),
         Ok((code, said)) => {
             let (is_cut, said) = (said.len() >= CHECK_BYTES_MAX, String::from_utf8_lossy(&said));
-            // Half of a secret is not masked.
+            // Drop the partial last line, because a truncated secret would not be masked.
             let whole = said.rsplit_once('\n').map_or("", |(whole, _)| whole);
             Err(match if is_cut { whole } else { &said }.trim() {
                 "" => format!("exit code {}", code.unwrap_or_default()),

@@ -1,4 +1,5 @@
-//! Sockets in a job's folders, whose paths may be long, and who is passed on from them.
+//! Binds and proxies Unix sockets in a job's directories, whose paths may exceed the length limit
+//! for sockets.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
@@ -14,12 +15,13 @@ use tokio::task::JoinSet;
 
 use crate::workspace::Workspace;
 
-/// How long nobody is let in after that went wrong.
+/// Delay before accepting connections again after an error.
 const ACCEPT_REST: Duration = Duration::from_millis(100);
 
-/// A path for the socket that is never too long for one, as long as its folder stays open.
+/// Returns a short alias for `socket` under `/proc/self/fd`. The alias is valid while the returned
+/// directory handle stays open.
 pub(crate) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
-    // Some may pass through it and not look.
+    // `O_PATH` works on a directory that the user may traverse but not list.
     let path = OFlag::O_PATH.bits();
     let folder =
         OpenOptions::new().read(true).custom_flags(path).open(socket.parent().unwrap_or(socket))?;
@@ -27,20 +29,22 @@ pub(crate) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
     Ok((folder, inside.join(socket.file_name().unwrap_or_default())))
 }
 
-/// Listens at a socket among the job's shared files, open to its user. The path is the agent's.
+/// Binds a socket in the job's shared directory and makes it accessible to the job's user. Returns
+/// the socket's host path and the listener.
 pub(crate) fn listen_in(workspace: &Workspace, name: &str) -> io::Result<(PathBuf, UnixListener)> {
     let socket = workspace.outside(&workspace.shared_file(name));
     let (_folder, place) = short(&socket)?;
     let listener = UnixListener::bind(place)?;
     if let Some((_, group)) = workspace.user() {
-        // Root there may be somebody else here.
+        // Grant access through the group, because root in a container may be a different user on
+        // the host.
         chown(&socket, None, Some(group))?;
         fs::set_permissions(&socket, Permissions::from_mode(0o660))?;
     }
     Ok((socket, listener))
 }
 
-/// Passes on whoever comes, for as long as anybody may.
+/// Accepts connections forever, and proxies each to a stream from `connect`.
 pub(super) async fn serve<S, F>(
     listener: UnixListener,
     connections_max: usize,
@@ -56,7 +60,7 @@ pub(super) async fn serve<S, F>(
             connections.join_next().await;
         }
         let Ok((mut inside, _)) = listener.accept().await else {
-            // No more files may be open.
+            // The process has probably run out of file descriptors.
             tokio::time::sleep(ACCEPT_REST).await;
             continue;
         };

@@ -23,13 +23,13 @@ use super::made::Made;
 use super::{Containers, Shared};
 use crate::config::LOCK;
 
-/// The file with the number of an agent's folder.
+/// The file that stores the random ID of an agent's data directory.
 const NUMBER: &str = "containers.id";
 
-/// How long a job waits for an engine to remove what others left there.
+/// How long a job waits for the removal of leftovers from earlier jobs.
 const SWEEP_MAX: Duration = Duration::from_secs(60);
 
-/// The number of an agent's folder, which gets one if it has none.
+/// Returns the ID of the data directory, generating one on first use.
 pub(super) fn number_of(data_dir: &Path) -> io::Result<String> {
     let path = data_dir.join(NUMBER);
     if let Ok(number) = fs::read_to_string(&path)
@@ -43,8 +43,10 @@ pub(super) fn number_of(data_dir: &Path) -> io::Result<String> {
 }
 
 impl Containers {
-    /// Waits until a job has missed the machine's engine, and says why it did. Sweeps meanwhile: a service
-    /// that was left holds its port against jobs that want no container.
+    /// Waits until a job fails to reach the machine's engine, and returns the error.
+    ///
+    /// While waiting, this function also removes leftovers. A leftover service would otherwise keep
+    /// its port from jobs that use no containers.
     pub(crate) async fn missed(&self) -> String {
         let Some(machine) = &self.0.machine else { return std::future::pending().await };
         loop {
@@ -55,7 +57,7 @@ impl Containers {
         }
     }
 
-    /// Removes what is left of jobs, unless nothing is.
+    /// Removes the leftovers of finished jobs, if there may be any.
     pub(super) async fn sweep(&self, engine: &Docker, socket: &Path) {
         let projects = &self.0.projects;
         let mut swept = projects.swept.lock().await;
@@ -67,15 +69,16 @@ impl Containers {
                 tracing::warn!("timed out cleaning up the containers left by earlier jobs");
                 Some(false)
             });
-            // Else it was not even tried, and the next job does.
+            // If listing failed, nothing was attempted, so the next job sweeps again.
             *swept = if is_gone.is_some() { wanted } else { 0 };
             projects.swept(is_gone != Some(false));
         }
     }
 }
 
-/// Removes what is left of jobs that had this agent's folder, and all of agents whose folder nobody
-/// holds. False: something may be left still. None: the engine lists nothing.
+/// Removes the resources of this data directory's finished jobs, and of agents that are no longer
+/// running. Returns `Some(false)` if some resources may remain, and `None` if they could not be
+/// listed.
 async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Option<bool> {
     let (own, Shared { folder, projects, images, removals, .. }) = (place(), &*containers.0);
     let is_left = |labels: &Option<HashMap<String, String>>| {
@@ -83,7 +86,7 @@ async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Optio
         if !folder.is_empty() && label(FOLDER) == Some(folder) {
             return !label(JOB).is_some_and(|job| projects.is_live(job));
         }
-        // Elsewhere nobody here sees who holds it.
+        // The lock can be checked only on the same machine and in the same mount namespace.
         label(PLACE) == Some(&own) && label(LABEL).is_some_and(|folder| !is_held(Path::new(folder)))
     };
     let listed = tokio::try_join!(labelled(socket, LABEL), networks(engine, LABEL));
@@ -104,7 +107,8 @@ async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Optio
     }
     for left in networks.into_iter().filter(|one| is_left(&one.labels)) {
         if let Some(id) = left.id {
-            // It may be that of a run which has just ended, and is in nobody's way.
+            // Do not wait for the removal. The network may belong to a run that has just ended, and
+            // it blocks nothing.
             let projects = Arc::clone(projects);
             removals.begin(engine, socket, id, move |is_gone| projects.swept(is_gone)).await;
         }
@@ -112,11 +116,11 @@ async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Optio
     Some(is_gone)
 }
 
-/// Whether an agent runs in the folder.
+/// Whether a running agent holds the lock of `data_dir`.
 fn is_held(data_dir: &Path) -> bool {
     match File::open(data_dir.join(LOCK)) {
         Ok(file) => matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)),
-        // Not to be seen from here, it may be.
+        // If the lock file is inaccessible, assume that an agent is running.
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }

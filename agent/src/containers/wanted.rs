@@ -1,4 +1,4 @@
-//! What containers a job asks for.
+//! The containers that a job requests, after expression evaluation.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,17 +9,17 @@ use super::ports;
 use crate::uses::NotHad;
 use crate::workspace::Workspace;
 
-/// Name and password.
+/// A registry user name and password.
 pub(crate) type Login = (String, String);
 
-/// A container as a pipeline has it, evaluated.
+/// A `container` or `services` entry of a workflow, with its expressions evaluated.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wanted {
     pub(crate) image: String,
     pub(crate) env: BTreeMap<String, String>,
-    /// Name and password for the image's registry.
+    /// Credentials for the image's registry.
     pub(crate) credentials: Option<Login>,
-    /// Likewise, where this machine has none either.
+    /// Fallback credentials, used if neither the workflow nor this machine provides any.
     pub(crate) token: Option<Login>,
     pub(crate) options: String,
     pub(crate) ports: Vec<String>,
@@ -28,22 +28,23 @@ pub(crate) struct Wanted {
     pub(crate) command: Option<String>,
 }
 
-/// What containers a job wants before its first step.
+/// The containers that must be running before a job's first step.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WantedByJob {
-    /// What the job is called.
+    /// The job's name.
     pub(crate) name: String,
-    /// `OWNER/REPO`; may be empty.
+    /// `OWNER/REPO`, or an empty string.
     pub(crate) repository: String,
-    /// The steps run there.
+    /// The job container, in which the steps run.
     pub(crate) steps: Option<Wanted>,
-    /// That stands for a machine: it has `sudo`, mostly `bash`, and its services at `localhost`.
+    /// Whether the job container emulates a runner machine. It then provides `sudo`, uses `bash` if
+    /// present, and reaches services on `localhost`.
     pub(crate) is_machine: bool,
     pub(crate) services: Vec<(String, Wanted)>,
 }
 
 impl WantedByJob {
-    /// Those of the machine that its `ports` name, as far as these can be read.
+    /// Returns the fixed host ports in the services' `ports` keys, skipping invalid entries.
     pub(super) fn ports_named(&self) -> Vec<u16> {
         let all = self.services.iter().flat_map(|(_, service)| &service.ports);
         all.flat_map(|port| ports::read(port)).flatten().filter_map(|port| port.host).collect()
@@ -51,7 +52,7 @@ impl WantedByJob {
 }
 
 impl Wanted {
-    /// `socket`: of the engine that the job has.
+    /// Converts the request to engine options. `socket` is the socket of the job's engine.
     pub(super) fn options(&self, workspace: &Workspace, socket: &Path) -> Result<Options, NotHad> {
         let mut options = Options::read(&self.options).map_err(NotHad::config)?;
         for port in &self.ports {

@@ -1,9 +1,9 @@
-//! Control groups: found, made, written. One folder per slot below one of the agent's own,
-//! in each hierarchy (version 1), or in the one that there is (version 2).
+//! Finds, creates and configures cgroups. The agent has one cgroup directory with a child per slot,
+//! in each hierarchy (cgroup v1) or in the unified hierarchy (cgroup v2).
 //!
-//! In version 2 a group whose members are processes cannot give its controllers to groups
-//! below it. Where the agent's own group is such a one, as in a container, the agent moves
-//! into a group beside the slots' first; it stays where it is if others are there too.
+//! In cgroup v2, a cgroup that contains processes cannot delegate controllers to its children. If
+//! the agent starts in such a cgroup, as it does in a container, it first moves itself into a child
+//! cgroup. It moves back if other processes remain in the original cgroup.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,43 +19,44 @@ use steading_base::random;
 use super::Share;
 use crate::clock::boottime_ms;
 
-/// The hidden sub-command that joins one: the supervisor of a slot.
+/// The hidden subcommand of a slot's supervisor, which joins the slot's cgroup.
 pub const SUB_COMMAND: &str = "__supervisor";
 
-/// Before the path of a `cgroup.procs`: it joins that group, may be said several times.
+/// Prefix of the supervisor's argument that gives the path of a `cgroup.procs` file to join. The
+/// argument may be repeated.
 pub(crate) const GROUP_FLAG: &str = "--group=";
 
-/// Of the agent's folder; 16 hexadecimal digits follow. A process id would not do: agents in
-/// containers of one machine may have the same one.
+/// Name prefix of the agent's cgroup, followed by 16 random hexadecimal digits. A process ID would
+/// not be unique, because agents in different containers can have the same ID.
 const PREFIX: &str = "steading-";
 
-/// How often a folder is made anew whose lock another agent was faster to take.
+/// Maximum number of attempts to create a cgroup and lock it before another agent does.
 const MAKE_TRIES_MAX: u32 = 8;
 
-/// How long the end of processes is waited for whose agent is no more, milliseconds in all,
-/// and between two looks.
+/// Timeout and poll interval for killing the processes of a dead agent, in milliseconds.
 const ORPHANS_MS_MAX: u64 = 10_000;
 const ORPHANS_POLL_MS: u16 = 10;
 
-/// Where the agent itself is in version 2.
+/// The child cgroup that the agent moves itself into under cgroup v2.
 const OWN: &str = "agent";
 
-/// What is limited, in both versions' words.
+/// The required controllers, which have the same names in v1 and v2.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
 
-/// In which CPU time is counted out, microseconds.
+/// The period of the CPU quota, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 
-/// The groups of one agent.
+/// The cgroups of one agent.
 #[derive(Debug)]
 pub struct Groups {
-    /// The agent's own folders.
+    /// The agent's top-level cgroup directories.
     own: Kind,
-    /// On each of them, as long as this process lives: nobody else removes them.
+    /// Locks on those directories, which keep other agents from removing them while this process
+    /// runs.
     _locks: Vec<File>,
 }
 
-/// The group of one slot.
+/// The cgroup of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotGroup {
     kind: Kind,
@@ -63,18 +64,18 @@ pub struct SlotGroup {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Kind {
-    /// A folder for each controller that there is.
+    /// cgroup v1, with one directory per available controller.
     Separate(BTreeMap<&'static str, PathBuf>),
     Unified(PathBuf),
 }
 
 impl Groups {
-    /// Makes the agent's groups and tries whether a process may join one. Ends what agents left
-    /// running here that are no more, and removes their groups.
+    /// Creates the agent's cgroups and checks that a process can join them. Also kills the
+    /// processes of dead agents and removes their cgroups.
     ///
     /// # Errors
     ///
-    /// Why there can be none, for people.
+    /// A message for the user that explains why cgroups are unavailable.
     pub fn take(program: &[String]) -> Result<Self, String> {
         let text =
             |path: &str| fs::read_to_string(path).map_err(|error| format!("{path}: {error}"));
@@ -113,7 +114,7 @@ impl Groups {
         Ok(Self { own: Kind::Separate(folders), _locks: locks })
     }
 
-    /// The group of a slot, made where it is not there yet.
+    /// Returns the slot's cgroup, creating it if necessary.
     pub fn slot(&self, index: u32) -> Option<SlotGroup> {
         let name = index.to_string();
         let kind = match &self.own {
@@ -132,7 +133,7 @@ impl Groups {
         Some(SlotGroup { kind })
     }
 
-    /// What is not limited, if anything.
+    /// Returns the names of the missing controllers, if any.
     pub fn missing(&self) -> Option<String> {
         let Kind::Separate(folders) = &self.own else {
             return None;
@@ -142,12 +143,13 @@ impl Groups {
         Some(missing).filter(|missing| !missing.is_empty())
     }
 
-    /// Removes them. Those that somebody is in stay.
+    /// Removes the cgroups, except those that still contain processes.
     pub fn remove(&self) {
         self.own.folders().for_each(remove);
     }
 
-    /// A supervisor joins, finds that nobody wants anything of it, and ends.
+    /// Tests the cgroups by starting a supervisor, which joins one and exits because its input is
+    /// empty.
     fn try_to_join(&self, program: &[String]) -> Result<(), String> {
         let (Some(group), Some((name, arguments))) = (self.slot(0), program.split_first()) else {
             return Ok(());
@@ -178,29 +180,30 @@ impl Kind {
 }
 
 impl SlotGroup {
-    /// Processes in it that can be seen from here.
+    /// Returns the member processes that are visible in this PID namespace.
     pub(crate) fn members(&self) -> Vec<Pid> {
         self.kind.folders().next().map(members).unwrap_or_default()
     }
 
-    /// For the supervisor that is to join.
+    /// Returns the arguments that make a supervisor join this cgroup.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let members = self.kind.folders().map(|folder| folder.join("cgroup.procs"));
         let flags = members.map(|path| format!("{}{}", GROUP_FLAG, path.display()));
         flags.collect()
     }
 
-    /// Holds its members to the share.
+    /// Writes a job's limits to the cgroup.
     ///
     /// # Errors
     ///
-    /// The kernel's, for instance where less memory is allowed than is in use.
+    /// The kernel rejects a limit, for example a memory limit below the current usage.
     pub fn set(&self, share: Share) -> io::Result<()> {
         let bytes = u64::from(share.memory_mib) << 20;
         let quota_us = u64::from(share.cpu_milli) * CPU_PERIOD_US / 1_000;
         match &self.kind {
             Kind::Unified(folder) => {
-                // Not everywhere, and of no account where there is no swap.
+                // Ignore errors: this file does not exist on every kernel, and it does not matter
+                // without swap.
                 let _ = fs::write(folder.join("memory.swap.max"), "0");
                 fs::write(folder.join("memory.max"), or_max(bytes))?;
                 let cpu = format!("{} {CPU_PERIOD_US}", or_max(quota_us));
@@ -210,8 +213,9 @@ impl SlotGroup {
             Kind::Separate(folders) => {
                 if let Some(folder) = folders.get("memory") {
                     let bytes = if bytes == 0 { "-1".to_owned() } else { bytes.to_string() };
-                    // With swap it may not be less than without: first where it grows, last
-                    // where it shrinks. Not every kernel has it.
+                    // The memory-plus-swap limit must never be below the memory limit. Writing it
+                    // both before and after handles increases and decreases. Some kernels lack the
+                    // file.
                     let with_swap = folder.join("memory.memsw.limit_in_bytes");
                     let _ = fs::write(&with_swap, &bytes);
                     fs::write(folder.join("memory.limit_in_bytes"), &bytes)?;
@@ -235,30 +239,30 @@ impl SlotGroup {
         }
     }
 
-    /// How many processes the kernel killed here for want of memory; 0 where it does not
-    /// say.
+    /// Returns the number of OOM kills in this cgroup, or 0 if the kernel does not report them.
     pub fn oom_kills(&self) -> u64 {
         count(&self.read("memory", "memory.events", "memory.oom_control"), "oom_kill ")
     }
 
-    /// How often a process could not be started here because there were too many; 0 where the
-    /// kernel does not say.
+    /// Returns how often the process limit made a fork fail, or 0 if the kernel does not report
+    /// this.
     pub fn refused_processes(&self) -> u64 {
         count(&self.read("pids", "pids.events", "pids.events"), "max ")
     }
 
-    /// How many processes its members may be; 0: as many as they like.
+    /// Returns the process limit, or 0 if there is none.
     pub fn processes(&self) -> u64 {
         self.read("pids", "pids.max", "pids.max").trim().parse().unwrap_or(0)
     }
 
-    /// What its members may have of memory, MiB; 0: as much as there is.
+    /// Returns the memory limit in MiB, or 0 if there is none.
     pub fn memory_mib(&self) -> u64 {
         let text = self.read("memory", "memory.max", "memory.limit_in_bytes");
         text.trim().parse::<u64>().map_or(0, |bytes| bytes >> 20)
     }
 
-    /// A file of a controller, by its names in versions 2 and 1; empty where there is none.
+    /// Reads a controller's file, which is named `unified` in v2 and `separate` in v1. Returns an
+    /// empty string if the file is missing.
     fn read(&self, controller: &str, unified: &str, separate: &str) -> String {
         let path = match &self.kind {
             Kind::Unified(folder) => Some(folder.join(unified)),
@@ -268,7 +272,7 @@ impl SlotGroup {
     }
 }
 
-/// The number in the line that begins so; 0 where there is none.
+/// Parses the number on the line that starts with `begin`. Returns 0 if there is no such line.
 fn count(text: &str, begin: &str) -> u64 {
     let found = text.lines().find_map(|line| line.strip_prefix(begin));
     found.and_then(|count| count.trim().parse().ok()).unwrap_or(0)
@@ -278,14 +282,14 @@ fn or_max(number: u64) -> String {
     if number == 0 { "max".to_owned() } else { number.to_string() }
 }
 
-/// Whether all controllers are there to be given on.
+/// Whether all required controllers are available in this v2 cgroup.
 fn gives_all(place: &Path) -> bool {
     let text = fs::read_to_string(place.join("cgroup.controllers")).unwrap_or_default();
     let has = |name: &&str| text.split_ascii_whitespace().any(|word| word == *name);
     CONTROLLERS.iter().all(has)
 }
 
-/// Lets groups below this one use the controllers.
+/// Enables the controllers for the children of `folder`.
 fn give_controllers(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     let path = folder.join("cgroup.subtree_control");
     let text = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
@@ -293,7 +297,8 @@ fn give_controllers(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     if error.kind() != io::ErrorKind::ResourceBusy {
         return Err((path, error));
     }
-    // Processes are in the way: if the agent is the only one, it steps aside.
+    // The cgroup contains processes. Moving the agent into a child helps if the agent is the only
+    // member.
     let own = folder.join(OWN);
     make_folder(&own)?;
     let join = |folder: &Path| {
@@ -315,12 +320,12 @@ fn make_folder(path: &Path) -> Result<(), (PathBuf, io::Error)> {
     }
 }
 
-/// Makes a folder of this process's own and locks it.
+/// Creates and locks a uniquely named cgroup under `place`.
 fn make_locked(place: &Path) -> Result<(PathBuf, File), (PathBuf, io::Error)> {
     for _ in 0..MAKE_TRIES_MAX {
         let folder = place.join(format!("{PREFIX}{:016x}", random()));
         fs::create_dir(&folder).map_err(|error| (folder.clone(), error))?;
-        // Between the two, another agent may take it for one that nobody owns.
+        // Before the lock is taken, another agent may remove the new directory as abandoned.
         if let Ok(lock) = File::open(&folder)
             && lock.try_lock().is_ok()
             && folder.exists()
@@ -331,8 +336,8 @@ fn make_locked(place: &Path) -> Result<(PathBuf, File), (PathBuf, io::Error)> {
     Err((place.to_owned(), io::Error::other("other agents keep removing the new cgroup")))
 }
 
-/// Ends what agents left here that are no more, and removes their groups. Whose lock is held,
-/// lives, though its process may not be seen from here.
+/// Kills the processes of dead agents and removes their cgroups. An agent counts as alive while its
+/// lock is held, even if its process is in another PID namespace.
 fn remove_old(place: &Path) {
     let entries = fs::read_dir(place).into_iter().flatten().flatten();
     for entry in entries {
@@ -351,7 +356,7 @@ fn remove_old(place: &Path) {
     }
 }
 
-/// Kills what is in the groups below a folder, and waits for its end.
+/// Kills all processes in the child cgroups of `folder`, and waits for them to exit.
 fn end_orphans(folder: &Path) {
     let groups: Vec<PathBuf> =
         fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
@@ -372,7 +377,8 @@ fn end_orphans(folder: &Path) {
     }
 }
 
-/// Of a group. Those that cannot be seen from here have no number here.
+/// Returns the processes in a cgroup. Processes outside this PID namespace are listed as 0 and
+/// skipped.
 fn members(group: &Path) -> Vec<Pid> {
     let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     let pids = text.lines().filter_map(|line| line.parse().ok());
@@ -389,7 +395,7 @@ fn remove(folder: &Path) {
     }
 }
 
-/// Where this process's own groups are seen.
+/// The directories of the cgroups that this process belongs to.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Places {
     separate: BTreeMap<&'static str, PathBuf>,
@@ -397,9 +403,10 @@ struct Places {
 }
 
 impl Places {
-    /// From `/proc/self/mountinfo` and `/proc/self/cgroup`.
+    /// Parses the contents of `/proc/self/mountinfo` and `/proc/self/cgroup`.
     fn read(mounts: &str, own: &str) -> Self {
-        // `ID:CONTROLLER,CONTROLLER:PATH`; the unified one has ID 0 and no controllers.
+        // Each line is `ID:CONTROLLER,CONTROLLER:PATH`. The v2 hierarchy has ID 0 and no
+        // controllers.
         let own: Vec<(&str, &str)> =
             own.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).collect();
         let own_of = |controller: &str| {
@@ -433,7 +440,8 @@ impl Places {
     }
 }
 
-/// Where a group is seen, if a mount at `point` shows `root` and what is below it.
+/// Returns the directory of cgroup `group`, given that the hierarchy's subtree `root` is mounted at
+/// `point`.
 fn seen_at(root: &str, point: &str, group: &str) -> Option<PathBuf> {
     let below = Path::new(group).strip_prefix(root).ok()?;
     Some(Path::new(point).join(below))
@@ -456,7 +464,7 @@ mod tests {
         assert_eq!(at("memory"), Some(Path::new("/sys/fs/cgroup/memory/in")));
         assert_eq!(at("pids"), None);
         assert_eq!(places.unified, Some(PathBuf::from("/sys/fs/cgroup/unified/user")));
-        // A group outside of what the mount shows.
+        // A cgroup outside the mounted subtree.
         assert_eq!(seen_at("/box", "/sys/fs/cgroup/memory", "/other"), None);
     }
 }

@@ -23,13 +23,13 @@ use steading_model::Resources;
 pub(crate) use groups::GROUP_FLAG;
 pub use groups::{Groups, SUB_COMMAND, SlotGroup};
 
-/// Processes of one job, threads too, unless told otherwise.
+/// Default limit on the processes and threads of one job.
 pub const PROCESSES_DEFAULT: u32 = 4_096;
 
-/// What the jobs of an agent are held to.
+/// The configurable resource limits of an agent's jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Processes and threads of one job.
+    /// Maximum number of processes and threads per job.
     pub processes: u32,
 }
 
@@ -39,19 +39,19 @@ impl Default for Setting {
     }
 }
 
-/// What one job may use.
+/// The resource limits of one job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Share {
-    /// 0: as much as there is.
+    /// 0 means unlimited.
     pub memory_mib: u32,
-    /// 0: as much as there is.
+    /// 0 means unlimited.
     pub cpu_milli: u32,
     pub processes: u32,
 }
 
 impl Share {
-    /// Of a job that asks for so much, on one of so many slots of a machine that has
-    /// `machine`.
+    /// Computes the limits of a job that requests `asked`, on a machine whose resources are divided
+    /// among `slots` slots.
     pub fn new(setting: Setting, asked: Resources, machine: Resources, slots: u32) -> Self {
         let part = machine.memory_mib / slots.max(1);
         Self {
@@ -62,21 +62,22 @@ impl Share {
     }
 }
 
-/// What a supervisor and all that it starts is held by.
+/// The restrictions on a supervisor and all its descendants.
 #[derive(Clone, Debug, Default)]
 pub struct Confinement {
-    /// Nothing may gain privileges.
+    /// Whether the processes are prevented from gaining privileges.
     pub restrict: bool,
-    /// The control group that it joins.
+    /// The cgroup that the supervisor joins.
     pub group: Option<SlotGroup>,
-    /// Most processes of the user that its processes run as; also, they leave no core
-    /// files. None: as the agent itself.
+    /// The `RLIMIT_NPROC` of the job's user. Setting it also disables core dumps. With `None`, the
+    /// agent's limits are inherited.
     pub processes: Option<u32>,
-    /// The user that nobody but its processes runs as: all of that user's are killed with it.
+    /// The UID dedicated to this supervisor's jobs. All processes of this user are killed together
+    /// with the supervisor.
     pub user: Option<u32>,
 }
 
-/// The limits of a running agent.
+/// Applies resource limits to the slots of a running agent.
 #[derive(Debug)]
 pub(crate) struct Limits {
     setting: Option<Setting>,
@@ -84,8 +85,8 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Makes groups where that can be done, and says what is not limited. `own_user`: jobs run
-    /// as the agent's own user. Blocks.
+    /// Creates cgroups if possible, and warns about limits that cannot be enforced. `own_user`
+    /// means that jobs run as the agent's user. This function blocks.
     pub(crate) fn take(setting: Option<Setting>, own_user: bool, program: &[String]) -> Self {
         let groups = setting.and_then(|_| match Groups::take(program) {
             Ok(groups) => Some(groups),
@@ -109,24 +110,25 @@ impl Limits {
         Self { setting, groups }
     }
 
-    /// The group of a slot.
+    /// Returns the slot's cgroup, if cgroups are available.
     pub(crate) fn group(&self, slot: u32) -> Option<SlotGroup> {
         self.groups.as_ref().and_then(|groups| groups.slot(slot))
     }
 
-    /// What holds the supervisor of a slot whose steps run as `user`; none: as the agent's own.
+    /// Returns the restrictions for the supervisor of a slot whose steps run as `user`, or as the
+    /// agent's user if `None`.
     pub(crate) fn confinement(&self, slot: u32, user: Option<u32>) -> Confinement {
         Confinement {
             restrict: user.is_some(),
             group: self.group(slot),
-            // The number counts for all processes of a user, so one that others have too
-            // cannot be held to it.
+            // `RLIMIT_NPROC` counts all processes of a user, so it works only with a dedicated
+            // user.
             processes: self.setting.filter(|_| user.is_some()).map(|setting| setting.processes),
             user,
         }
     }
 
-    /// Holds the next job of a slot to its share.
+    /// Applies the limits for the slot's next job, and returns them.
     pub(crate) fn set(
         &self,
         slot: u32,
@@ -143,7 +145,7 @@ impl Limits {
         Some(share)
     }
 
-    /// Removes the groups. Nothing runs in them any more.
+    /// Removes the cgroups. Call this after all their processes have exited.
     pub(crate) fn leave(&self) {
         if let Some(groups) = &self.groups {
             groups.remove();

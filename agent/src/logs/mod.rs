@@ -1,4 +1,4 @@
-//! Logs of one attempt: kept on disk until the coordinator has them.
+//! Buffers the logs of one job attempt on disk until the coordinator has acknowledged them.
 
 mod ship;
 
@@ -17,10 +17,10 @@ use tokio::sync::watch;
 
 pub use ship::ship;
 
-/// What stands at the end of a log that was cut.
+/// Appended to a log that reaches the size limit.
 const CUT_NOTICE: &[u8] = b"\n[steading] log truncated: it exceeds the limit of 256 MiB\n";
 
-/// The logs of one attempt, one stream per step. Cloned freely.
+/// The logs of one job attempt, with one stream per step. Clones share the same logs.
 #[derive(Clone, Debug)]
 pub struct JobLogs {
     shared: Arc<Shared>,
@@ -29,32 +29,32 @@ pub struct JobLogs {
 #[derive(Debug)]
 struct Shared {
     dir: PathBuf,
-    /// A file that holds nothing but room on the disk, for when there is no other.
+    /// A placeholder file that reserves disk space. It is deleted when a log write fails.
     reserve: PathBuf,
     streams: Mutex<BTreeMap<u32, Stream>>,
-    /// Nothing follows.
+    /// Set once all streams are complete.
     closed: AtomicBool,
-    /// Counts changes, so that the shipper need not look in vain.
+    /// Incremented on every change to wake the log uploader.
     changed: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Stream {
     file: Option<File>,
-    /// Bytes in the file.
+    /// Length of the log file, in bytes.
     len: u64,
-    /// Bytes that could not be written since the last that could, and of all time.
+    /// Bytes dropped since the last successful write. `lost` is the total for the stream.
     gap: u64,
     lost: u64,
 }
 
 impl JobLogs {
-    /// Logs under `dir`, which is made when the first byte comes.
+    /// Stores logs in `dir`. The directory is created on the first write.
     pub fn new(dir: PathBuf) -> Self {
         Self::with_reserve(dir, PathBuf::new())
     }
 
-    /// The same; where the disk is full, the file at `reserve` goes to make room for them.
+    /// Like `new`, but deletes the file `reserve` to free disk space if a write fails.
     pub fn with_reserve(dir: PathBuf, reserve: PathBuf) -> Self {
         let shared = Shared {
             dir,
@@ -66,8 +66,10 @@ impl JobLogs {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Appends to a stream. A log that cannot be written never fails its job: the
-    /// bytes are lost, and it says so where it goes on.
+    /// Appends bytes to a stream.
+    ///
+    /// A write error never fails the job. The bytes are dropped, and the next successful write
+    /// marks the gap in the log.
     pub fn append(&self, stream: u32, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -88,19 +90,20 @@ impl JobLogs {
         self.shared.changed.send_modify(|count| *count += 1);
     }
 
-    /// Nothing follows in any stream.
+    /// Marks all streams as complete. Later appends are ignored.
     pub fn close(&self) {
         self.shared.closed.store(true, Ordering::SeqCst);
         self.shared.streams.lock().values_mut().for_each(|stream| stream.file = None);
         self.shared.changed.send_modify(|count| *count += 1);
     }
 
-    /// Streams that hold anything, with their length in bytes.
+    /// Returns the length in bytes of each stream that has been appended to.
     pub fn lengths(&self) -> BTreeMap<u32, u64> {
         self.shared.streams.lock().iter().map(|(stream, state)| (*stream, state.len)).collect()
     }
 
-    /// A warning, where something could not be written: a gap at a log's end has no mark.
+    /// Returns a warning if any output was dropped. The warning is needed because a gap at the very
+    /// end of a log gets no marker.
     pub fn loss(&self) -> Option<Annotation> {
         let streams = self.shared.streams.lock();
         let step = *streams.iter().find(|(_, it)| it.lost > 0)?.0;
@@ -112,13 +115,13 @@ impl JobLogs {
         Some(Annotation { level: "warning".to_owned(), message, step, ..Annotation::default() })
     }
 
-    /// The file of a stream.
+    /// Path of the file that stores `stream`.
     pub fn path(&self, stream: u32) -> PathBuf {
         self.shared.dir.join(stream.to_string())
     }
 
-    /// Empties all files. They stay: the next job with that folder uses them again, which
-    /// spares the file system an inode for each.
+    /// Truncates all log files. The next job that uses this directory reuses the files, which
+    /// avoids allocating new inodes.
     pub fn remove(&self) {
         for stream in self.lengths().into_keys() {
             let emptied = OpenOptions::new().write(true).truncate(true).open(self.path(stream));
@@ -158,7 +161,7 @@ impl JobLogs {
         if bytes.len() <= room {
             state.write(bytes)?;
         } else {
-            // Now above the bound, so nothing more is taken.
+            // The notice takes the length past the limit, so later appends are ignored.
             state.write(&[&bytes[..room], CUT_NOTICE].concat())?;
         }
         state.gap = 0;
@@ -167,7 +170,8 @@ impl JobLogs {
 }
 
 impl Stream {
-    /// Writes all of it or nothing: what is sent is counted by what was written.
+    /// Writes all of `bytes`, or rolls the file back on error. Upload offsets are based on `len`,
+    /// so the file must not contain a partial write.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         if let Err(error) = file.write_all(bytes) {
@@ -181,7 +185,7 @@ impl Stream {
 }
 
 fn create(dir: &Path, path: &Path) -> io::Result<File> {
-    // Logs of other jobs are not for the user of this one.
+    // Mode 0700 keeps a job's user from reading the logs of other jobs.
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     OpenOptions::new().create(true).write(true).truncate(true).open(path)
 }

@@ -1,5 +1,5 @@
-//! Sends an attempt's logs to the coordinator, as far as it does not have them,
-//! over and over until it has them all.
+//! Uploads the logs of a job attempt to the coordinator. After a connection failure, the upload
+//! resumes from the offsets that the coordinator reports.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
@@ -15,25 +15,25 @@ use tonic::{Code, Status};
 use super::JobLogs;
 use crate::agents::{Agents, Retry};
 
-/// Chunks on the way that are not acknowledged yet.
+/// Maximum number of chunks that are sent but not yet acknowledged.
 const IN_FLIGHT_MAX: usize = 16;
 
-/// How far the coordinator has each stream, and what is on the way.
+/// Upload progress of each log stream.
 #[derive(Debug, Default)]
 struct Position {
-    /// Bytes that the coordinator has.
+    /// Bytes that the coordinator has acknowledged, by stream.
     durable: BTreeMap<u32, u64>,
-    /// Bytes that were sent on the current connection.
+    /// Offset of the next byte to send, by stream.
     sent: BTreeMap<u32, u64>,
-    /// Where each chunk on the way begins, in the order of sending.
+    /// Stream and start offset of each unacknowledged chunk, in send order.
     in_flight: VecDeque<(u32, u64)>,
-    /// Streams of which a new connection has yet to say how far they are there: whoever
-    /// answers may have nothing of them.
+    /// Streams whose offset must be queried after a reconnect, because the new connection may reach
+    /// a coordinator that has none of their data.
     unsure: BTreeSet<u32>,
 }
 
-/// Sends the logs until they are closed and acknowledged, or `stop` says so, or the
-/// lease is no longer held. Returns whether the coordinator has everything.
+/// Uploads the logs until they are closed and fully acknowledged, `stop` is cancelled, or the lease
+/// is lost. Returns true if the coordinator has all of the logs.
 pub async fn ship(
     agents: Agents,
     lease: v1::Lease,
@@ -44,7 +44,7 @@ pub async fn ship(
     let mut retry = Retry::new(agents.cluster());
     let mut changes = logs.changes();
     loop {
-        // No stream is opened for a job that says nothing.
+        // Do not open a gRPC stream until the job has produced output.
         while position.next_chunk(&logs).is_none() {
             if logs.is_closed() {
                 return true;
@@ -77,7 +77,7 @@ pub async fn ship(
     }
 }
 
-/// One connection, until everything is acknowledged or it breaks.
+/// Uploads over a single connection until everything is acknowledged or the connection fails.
 async fn ship_once(
     agents: &Agents,
     lease: &v1::Lease,
@@ -86,7 +86,8 @@ async fn ship_once(
 ) -> Result<(), Status> {
     let (appends, receiver) = mpsc::channel(IN_FLIGHT_MAX);
     let mut changes = logs.changes();
-    // Before the call, for a server that answers no sooner than it hears something.
+    // Queue the first chunks before the call, because the server may not respond until it has
+    // received a message.
     position.send(lease, logs, &appends)?;
     let place = agents.cluster().place();
     let mut acks = agents.client().append_log(ReceiverStream::new(receiver)).await?.into_inner();
@@ -112,7 +113,7 @@ async fn ship_once(
 }
 
 impl Position {
-    /// Sends as much as may be on the way.
+    /// Sends chunks until the in-flight limit is reached or nothing is left to send.
     fn send(
         &mut self,
         lease: &v1::Lease,
@@ -146,16 +147,18 @@ impl Position {
         Ok(())
     }
 
-    /// The connection is gone. The next one begins by asking, with no bytes, how far each
-    /// stream is there, also for a job that says nothing more: a coordinator that has just
-    /// taken over gets the whole log, and whoever reads it there.
+    /// Resets the upload state after the connection is lost.
+    ///
+    /// The next connection first sends an empty chunk on each stream to query its offset, even if
+    /// the job produces no more output. A newly elected leader therefore receives the whole log and
+    /// can serve it to readers.
     fn broke(&mut self) {
         self.sent = self.durable.clone();
         self.in_flight.clear();
         self.unsure = self.durable.keys().copied().collect();
     }
 
-    /// The next bytes to send: stream, offset, length.
+    /// Returns the stream, offset and length of the next chunk to send.
     fn next_chunk(&self, logs: &JobLogs) -> Option<(u32, u64, usize)> {
         if let Some(stream) = self.unsure.first() {
             return Some((*stream, self.sent.get(stream).copied().unwrap_or(0), 0));
@@ -169,7 +172,7 @@ impl Position {
     }
 
     fn acknowledged(&mut self, ack: &v1::LogAck) {
-        // May be less than an earlier answer, after a crash of the coordinator.
+        // The acknowledged offset can move backwards if the coordinator crashed.
         self.durable.insert(ack.stream, ack.durable);
         let Some(place) = self.in_flight.iter().position(|(stream, _)| *stream == ack.stream)
         else {
@@ -178,7 +181,7 @@ impl Position {
         if let Some((stream, offset)) = self.in_flight.remove(place)
             && ack.durable < offset
         {
-            // The coordinator has less than what this chunk builds on: go back to there.
+            // The coordinator is missing data before this chunk. Resend from its offset.
             self.sent.insert(stream, ack.durable);
         }
     }
@@ -206,7 +209,7 @@ mod tests {
         acknowledge(&mut position, &[(0, 0), (7, 1)]);
         assert_eq!(sent(&mut position, &logs), [(0, 0, "hello"), (7, 1, "ob")]);
         acknowledge(&mut position, &[(0, 5), (7, 3)]);
-        // The same one again: it has all.
+        // Reconnect to the same coordinator, which already has the whole log.
         position.broke();
         assert_eq!(sent(&mut position, &logs), [(0, 5, ""), (7, 3, "")]);
         acknowledge(&mut position, &[(0, 5), (7, 3)]);

@@ -1,32 +1,35 @@
-//! Finds texts to which more are added all the time.
+//! Multi-pattern search over a set of patterns that keeps growing.
 //!
-//! An automaton cannot grow, and to make it anew for each value takes quadratic time. So new texts get a small
-//! one, which takes in those before it that are not much larger (Bentley and Saxe, "Decomposable searching
-//! problems I", 1980). Several are slower to search with than one: when that has cost about as much as to
-//! make one of all, it is made.
+//! An Aho-Corasick automaton is immutable, and rebuilding it for every new pattern takes quadratic
+//! time. New patterns therefore go into a small automaton, which absorbs any earlier automata that
+//! are not much larger (Bentley and Saxe, "Decomposable searching problems I", 1980).
+//!
+//! Searching with several automata is slower than searching with one. They are merged once the time
+//! spent searching is about equal to the cost of a full rebuild.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::automaton::{Automaton, ROOT};
 
-/// Each part has so many times the bytes of the next one at least, and all but the last one these.
+/// Each automaton holds at least this many times the pattern bytes of the next one. Every automaton
+/// except the last also holds at least `PART_BYTES_MIN` bytes.
 const GROWTH: usize = 4;
 const PART_BYTES_MIN: usize = if cfg!(test) { 1 } else { 8 << 10 };
 
-/// To search so many bytes takes about as long as to put one into an automaton.
+/// Searching this many bytes takes about as long as adding one pattern byte to an automaton.
 const SEARCHED_PER_BUILT: usize = 4;
 
-/// The texts, and what was made of them so far.
+/// A growing list of patterns, with the automata built from them so far.
 #[derive(Default)]
 pub(super) struct Growing {
     texts: Vec<Vec<u8>>,
     built: Arc<Automata>,
-    /// Bytes that were searched with several parts since there was one.
+    /// Bytes searched since the patterns were last in a single automaton.
     searched: usize,
 }
 
-/// Finds the texts of one moment.
+/// An immutable matcher for the patterns that had been added when it was built.
 #[derive(Debug, Default)]
 pub(super) struct Automata {
     parts: Vec<Part>,
@@ -40,12 +43,14 @@ struct Part {
 }
 
 impl Growing {
-    /// Of one that is not empty. Nothing is made yet: a step may mask many values in a row.
+    /// Adds a non-empty pattern. The automaton is built lazily, because a step may mask many values
+    /// in a row.
     pub(super) fn add(&mut self, text: Vec<u8>) {
         self.texts.push(text);
     }
 
-    /// What finds all texts, for a search of so many bytes.
+    /// Returns a matcher for all patterns. `length` is the number of bytes about to be searched,
+    /// and counts towards the decision to merge the automata.
     pub(super) fn for_search_of(&mut self, length: usize) -> Arc<Automata> {
         let parts = &self.built.parts;
         self.searched = if parts.len() > 1 { self.searched.saturating_add(length) } else { 0 };
@@ -68,12 +73,12 @@ impl Growing {
 }
 
 impl Automata {
-    /// The states before the first byte.
+    /// Returns the initial state of each automaton.
     pub(super) fn start(&self) -> Vec<u32> {
         vec![ROOT; self.parts.len()]
     }
 
-    /// As [`Automaton::find`].
+    /// Like [`Automaton::find`], across all automata.
     pub(super) fn find(&self, states: &mut [u32], bytes: &[u8]) -> Option<(usize, usize)> {
         match (&self.parts[..], states) {
             ([], _) => None,
@@ -86,7 +91,7 @@ impl Automata {
         }
     }
 
-    /// How many of the last bytes may be the beginning of a text.
+    /// Number of trailing input bytes that could be the start of a pattern.
     pub(super) fn depth(&self, states: &[u32]) -> usize {
         self.parts
             .iter()

@@ -1,38 +1,42 @@
-//! Finds many texts at once, as Aho and Corasick do, and says of every place how much may
-//! still become one of them: that is what a stream has to hold back.
+//! An Aho-Corasick automaton for streaming search.
+//!
+//! Besides matches, it reports how many trailing bytes could still be the start of a pattern. A
+//! masking stream must buffer those bytes.
 
 use std::collections::VecDeque;
 
 pub(super) const ROOT: u32 = 0;
 
-/// From so many texts on a table of their first two bytes is worth its 256 KiB.
+/// Number of patterns at which a lookup table for the first two bytes is worth its 256 KiB.
 const MANY: usize = if cfg!(test) { 20 } else { 500 };
 
 #[derive(Debug)]
 pub(super) struct Automaton {
     nodes: Vec<Node>,
-    /// Children of the root by their byte, [`ROOT`] where there is none.
+    /// Children of the root, indexed by byte. [`ROOT`] means no child.
     first: [u32; 256],
-    /// Their children likewise, by both bytes; empty unless there are [`MANY`] texts.
+    /// Grandchildren of the root, indexed by the first two bytes. Empty if there are fewer than
+    /// [`TWO_BYTE_TABLE_PATTERNS_MIN`] patterns.
     second: Vec<[u32; 256]>,
 }
 
-/// The beginning of a text. Most have one child, so children are a list.
+/// A trie node, which represents a pattern prefix. Most nodes have one child, so children are
+/// stored as a linked list.
 #[derive(Debug, Default)]
 struct Node {
     byte: u8,
-    /// [`ROOT`] ends the list.
+    /// First child. The children are linked through `sibling`, and [`ROOT`] ends the list.
     child: u32,
     sibling: u32,
-    /// The longest proper suffix that is the beginning of a text.
+    /// Failure link: the node for the longest proper suffix that is also a pattern prefix.
     fail: u32,
     depth: u32,
-    /// Length of the longest text that ends here, 0 where none does.
+    /// Length of the longest pattern that ends at this node, or 0 if none does.
     longest: u32,
 }
 
 impl Automaton {
-    /// Of texts that are not empty.
+    /// Builds the automaton. The patterns must not be empty strings.
     pub(super) fn new(texts: &[Vec<u8>]) -> Self {
         let second = vec![[ROOT; 256]; if texts.len() < MANY { 0 } else { 256 }];
         let mut automaton = Self { nodes: vec![Node::default()], first: [ROOT; 256], second };
@@ -41,8 +45,8 @@ impl Automaton {
         automaton
     }
 
-    /// Takes bytes until a text ends: how many it took, and the length of the longest text that ends there.
-    /// None where it took all, and none did.
+    /// Consumes bytes until a pattern matches. Returns the number of bytes consumed and the length
+    /// of the longest pattern that ends there, or `None` if the input ends without a match.
     pub(super) fn find(&self, state: &mut u32, bytes: &[u8]) -> Option<(usize, usize)> {
         let mut at = 0;
         loop {
@@ -99,7 +103,8 @@ impl Automaton {
         new
     }
 
-    /// Sets the failure links, breadth first: a node's link is shallower than it.
+    /// Computes the failure links. Breadth-first order works because a link always points to a
+    /// shallower node.
     fn link(&mut self) {
         let mut queue = VecDeque::from([ROOT]);
         while let Some(at) = queue.pop_front() {
@@ -120,7 +125,7 @@ impl Automaton {
         }
     }
 
-    /// [`ROOT`] where there is none.
+    /// Returns the child of node `at` for `byte`, or [`ROOT`] if there is no such child.
     fn child(&self, at: u32, byte: u8) -> u32 {
         if at == ROOT {
             return self.first[byte as usize];

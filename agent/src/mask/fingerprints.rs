@@ -1,12 +1,13 @@
-//! Finds the spellings of large secrets by their hashes.
+//! Finds large secrets by their hashes, using far less memory than an automaton.
 //!
-//! The spellings of a key have about 45 times its size, and an automaton needs some 20 bytes for
-//! each of their bytes. This table keeps 16 bytes per spelling, whatever its length: its first
-//! bytes (the *anchor*), its length and its hash. A Bloom filter of the anchors rules out most
-//! positions of a text, and rolling hashes test the rest (Karp and Rabin, 1987).
+//! The spellings (encoded forms) of a key total about 45 times its size, and an automaton needs
+//! about 20 bytes per pattern byte. This table stores 16 bytes per spelling, whatever its length:
+//! its first bytes (the *anchor*), its length and its hash. A Bloom filter of the anchors rules out
+//! most positions in a text, and rolling hashes test the rest (Karp and Rabin, 1987).
 //!
-//! A hash collision can only mask too much. The table cannot tell that an unfinished line has
-//! stopped matching, so a stream holds back a line with a known anchor until the line ends.
+//! A hash collision can only cause extra masking. The table cannot detect that an incomplete line
+//! has stopped matching, so a stream buffers a line that contains a known anchor until the line
+//! ends.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -19,59 +20,62 @@ use super::spellings::{
     SEARCHED_BYTES_MAX, SEARCHED_BYTES_MIN, for_each_spelling, public_spellings,
 };
 
-/// The lengths of anchors, in bytes. A spelling has the longest anchor that fits.
+/// Possible lengths in bytes of an anchor, the prefix by which a pattern is indexed. Each pattern
+/// uses the longest anchor that fits.
 const ANCHOR_BYTES: [usize; 3] = [8, 4, 2];
 
 /// Size of the Bloom filter. About 1 in 200 positions of an unrelated text passes it.
 const FILTER_BITS_PER_ENTRY: usize = 16;
 
-/// Slots for recent entries. Most encodings leave a line unchanged, and these duplicates are
-/// dropped before they take memory.
+/// Size of the cache of recent entries used while building the table. Most encodings leave a line
+/// unchanged, and the cache drops these duplicates before they use memory.
 const RECENT_SLOTS: usize = 1 << 10;
 
 /// The base of the rolling hash, and the multiplier that spreads its bits: 2^64 divided by the
 /// golden ratio.
 const BASE: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Flag of an entry that is masked in logs.
+/// Entry flag: matches are masked in logs.
 const MASKED: u128 = 1;
-/// Flag of an entry that shows that a file contains a secret.
+/// Entry flag: a match in a file means that the file contains a secret.
 const SECRET: u128 = 2;
 const FLAGS: u128 = MASKED | SECRET;
 
 /// The tables of running jobs, by a hash of their secrets. Matrix jobs share one table.
 static IN_USE: Mutex<Vec<(blake3::Hash, Weak<Fingerprints>)>> = Mutex::new(Vec::new());
 
-/// An immutable set of spellings.
+/// An immutable, hashed set of the encoded forms of large secrets.
 pub(super) struct Fingerprints {
-    /// Sorted. From the highest bit: anchor (64 bits), length (30), hash (32), flags (2).
+    /// Sorted entries. Layout from the highest bit: anchor (64 bits), length (30), hash (32), flags
+    /// (2).
     entries: Vec<u128>,
-    /// Sorted hashes of every prefix of a spelling that ends with a newline.
+    /// Sorted hashes of every pattern prefix that ends with a newline.
     line_prefixes: Vec<u64>,
-    /// The anchor lengths that occur.
+    /// The distinct anchor lengths used in `entries`.
     anchor_bytes: Vec<usize>,
-    /// Its length is a power of two.
+    /// Bloom filter of the anchors. Its length is a power of two.
     filter: Vec<u64>,
 }
 
 /// The progress of a search through a text that may still grow.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
-    /// Every spelling that starts before this position has been reported.
+    /// Every match that starts before this position has been reported.
     pub(super) at: usize,
-    /// Rolling hashes of the text up to `at`, `at + 1` and so on, as far as they were needed.
+    /// Rolling hashes of the text up to `at`, `at + 1` and so on, computed on demand.
     hashes: VecDeque<u64>,
 }
 
 impl Fingerprints {
-    /// The table of these secrets.
+    /// Returns the table for these secrets, reusing the table of a running job that has the same
+    /// secrets.
     pub(super) fn shared(values: &[&str]) -> Arc<Self> {
         let mut key = blake3::Hasher::new();
         for value in values {
             key.update(blake3::hash(value.as_bytes()).as_bytes());
         }
         let key = key.finalize();
-        // Held while building, so that jobs that start together build the table once.
+        // Hold the lock while building, so that jobs that start together build the table only once.
         let mut in_use = IN_USE.lock();
         in_use.retain(|(_, table)| table.strong_count() > 0);
         let known = in_use.iter().filter(|it| it.0 == key).find_map(|it| it.1.upgrade());
@@ -82,12 +86,12 @@ impl Fingerprints {
         })
     }
 
-    /// Whether this spelling is both masked and searched for in files.
+    /// Whether this encoded form is both masked in logs and searched for in files.
     pub(super) fn has_secret(&self, spelling: &[u8]) -> bool {
         self.entries.binary_search(&(entry_of(spelling) | FLAGS)).is_ok()
     }
 
-    /// Whether a complete text contains anything that is masked.
+    /// Whether `text`, which must be complete, contains anything that must be masked.
     pub(super) fn masks_any(&self, text: &[u8]) -> bool {
         self.finds(text, |flags, _| flags & MASKED != 0)
     }
@@ -97,8 +101,8 @@ impl Fingerprints {
         self.finds(text, |flags, length| flags & SECRET != 0 && length >= SEARCHED_BYTES_MIN)
     }
 
-    /// Appends the ranges to mask. Unless the text `is_complete`, the cursor stops at the first
-    /// position where more bytes could complete a spelling.
+    /// Appends the ranges to mask to `masked`. If `is_complete` is false, the cursor stops at the
+    /// first position where more input could complete a match.
     pub(super) fn scan(
         &self,
         text: &[u8],
@@ -212,8 +216,8 @@ impl Fingerprints {
         }
     }
 
-    /// Counts the leading positions that the filter rules out. The last seven are never ruled out.
-    /// Almost every byte of a log passes through this loop only, so it uses no iterators.
+    /// Returns the number of leading positions that the Bloom filter rules out. The last seven
+    /// positions are never ruled out. This is the hot loop for log output, so it avoids iterators.
     fn skip(&self, text: &[u8]) -> usize {
         let (filter, anchor_bytes) = (&self.filter[..], &self.anchor_bytes[..]);
         let (mut head, mut end) = (anchor_of(text, 7) >> 8, 7);
@@ -232,8 +236,8 @@ impl Fingerprints {
         end - 7
     }
 
-    /// Reports the spellings at the cursor that have an anchor of `bytes` bytes. Returns whether
-    /// one of them could extend beyond the end of the text.
+    /// Reports the matches at the cursor whose anchor is `bytes` bytes long. Returns true if a
+    /// candidate match could extend beyond the end of the text.
     fn test(
         &self,
         text: &[u8],
@@ -265,7 +269,7 @@ impl Fingerprints {
     }
 }
 
-/// Shows nothing of the secrets.
+/// Omits the entries, which contain fragments of secrets.
 impl fmt::Debug for Fingerprints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Fingerprints").field("entries", &self.entries.len()).finish_non_exhaustive()
@@ -297,7 +301,7 @@ fn entry_of(spelling: &[u8]) -> u128 {
     entry(anchor, spelling.len(), extend_hash(0, spelling))
 }
 
-/// An entry without flags.
+/// Packs a table entry, with no flags set.
 fn entry(anchor: u64, length: usize, hash: u64) -> u128 {
     u128::from(anchor) << 64 | (length as u128) << 34 | u128::from(hash >> 32) << 2
 }
@@ -322,7 +326,8 @@ const fn leading(bytes: usize) -> u64 {
     u64::MAX << (64 - 8 * bytes)
 }
 
-/// The word of the filter for an anchor, and the bits that the anchor sets in it.
+/// Returns the index of the Bloom filter word for `anchor`, and the bits that the anchor sets in
+/// that word.
 const fn filter_bits(anchor: u64, words: usize) -> (usize, u64) {
     let hash = (anchor ^ anchor >> 32).wrapping_mul(BASE);
     let bits = 1 << (hash >> 58) | 1 << (hash >> 52 & 63) | 1 << (hash >> 46 & 63);

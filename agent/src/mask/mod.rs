@@ -1,11 +1,13 @@
-//! Masks secrets, however they are encoded or split across writes.
+//! Masks secrets in job output, even when they are encoded or split across writes.
 //!
-//! Every range that some spelling of a secret covers becomes `***`, including overlapping ranges.
-//! Bytes that could still become a secret are held back, so the result does not depend on how the
-//! bytes arrive.
+//! A *spelling* is one form in which a secret can appear, such as plain text, base64 or URL
+//! encoding. Every range that matches a spelling becomes `***`, including overlapping ranges. Bytes
+//! that could be the start of a secret are buffered, so the result does not depend on how the
+//! output is chunked.
 //!
-//! Small secrets and the values that a job masks itself go into automata, which hold back exactly
-//! the bytes that may match. Large secrets go into the much smaller table of `fingerprints.rs`.
+//! Small secrets and the values that a job masks at run time go into Aho-Corasick automata, which
+//! buffer only the bytes that may match. Large secrets go into the much more compact `Fingerprints`
+//! table.
 
 mod automata;
 mod automaton;
@@ -27,18 +29,19 @@ pub(crate) use spellings::SEARCHED_BYTES_MAX;
 use spellings::{public_spellings, spellings};
 pub(crate) use stream::MaskStream;
 
-/// Total size of the job's secrets that go into automata, smallest first, in bytes. The automata
-/// take about 900 times as much.
+/// Total size in bytes of the job's secrets that are matched with automata, smallest first. The
+/// automata need about 900 times as much memory.
 const SMALL_SECRETS_BYTES_MAX: usize = 2 << 10;
 
-/// Most values that a job may mask besides its secrets.
+/// Maximum number of values that a job may mask at run time, in addition to its secrets.
 const ADDED_MAX: usize = 1_000;
 
-/// Above this, bytes in all spellings, a job may mask no more values. A key's spellings have some fifty
-/// times its bytes, and the automata thirty times theirs.
+/// Maximum total size in bytes of all encoded forms of the values that a job masks at run time. The
+/// encoded forms of a key are about 50 times its size, and the automata need another 30 times as
+/// much memory.
 const ADDED_TO_BYTES_MAX: usize = 2 << 20;
 
-/// A job masks more than it may.
+/// The job has exceeded its limit on masked values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "too many masked values, so the rest of the log is withheld (limit per job: {ADDED_MAX} \
@@ -47,33 +50,35 @@ const ADDED_TO_BYTES_MAX: usize = 2 << 20;
 )]
 pub(crate) struct TooManyMasks;
 
-/// The secrets of one job. Cloned freely; all clones are the same set.
+/// The secrets of one job. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub struct Secrets {
     shared: Arc<Mutex<Shared>>,
-    /// The job's secrets beyond [`SMALL_SECRETS_BYTES_MAX`].
+    /// The secrets that did not fit within [`SMALL_SECRETS_BYTES_MAX`].
     large: Option<Arc<Fingerprints>>,
 }
 
 #[derive(Default)]
 struct Shared {
-    /// The job's own, by name.
+    /// The secrets that the job was given, by name.
     named: BTreeMap<String, String>,
     spellings: BTreeSet<Vec<u8>>,
-    /// Those of lines that every key has: masked, but no sign of a secret where they are found.
+    /// The entries of `spellings` that are not confidential, such as PEM header lines. They are
+    /// masked in logs, but a file that contains one is not treated as containing a secret.
     public: BTreeSet<Vec<u8>>,
-    /// Finds the `spellings`.
+    /// Matcher for `spellings`.
     automata: Growing,
     search: Option<Search>,
-    /// By the job itself: values, and bytes of their spellings.
+    /// The number of values that the job has masked at run time, and the total size in bytes of
+    /// their encoded forms.
     added: (usize, usize),
-    /// Something is to be masked that is not known here.
+    /// Set when a value could not be added because of the limits. All later output is withheld.
     withheld: bool,
 }
 
 impl Shared {
-    /// Of these spellings of a secret, those are public that every key has, and no others: what was
-    /// only hidden from view so far is secret from now on.
+    /// Marks `all`, the encoded forms of `value`, as confidential, except for PEM header and footer
+    /// lines. This also applies to forms that were previously masked for display only.
     fn keep_secret(&mut self, value: &str, all: &BTreeSet<Vec<u8>>) {
         let shown: Vec<_> = all.iter().filter(|it| self.public.remove(*it)).collect();
         public_spellings(value, &mut self.public);
@@ -82,7 +87,7 @@ impl Shared {
         }
     }
 
-    /// Masks these spellings of one more value.
+    /// Adds the encoded forms of one value, counting them against the job's limits.
     fn add(&mut self, mut new: BTreeSet<Vec<u8>>) -> Result<(), TooManyMasks> {
         if self.withheld {
             return Err(TooManyMasks);
@@ -112,7 +117,7 @@ impl Shared {
     }
 }
 
-/// Of what it holds, nothing is told.
+/// Omits the secret values.
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared").field("spellings", &self.spellings.len()).finish_non_exhaustive()
@@ -120,25 +125,26 @@ impl fmt::Debug for Shared {
 }
 
 impl Secrets {
-    /// The secrets that a job is given, by their names.
+    /// Creates the set from a job's secrets, given as a map from name to value.
     pub fn of(values: &BTreeMap<String, String>) -> Self {
         let secrets = Self::split_at(SMALL_SECRETS_BYTES_MAX, values.values().map(String::as_str));
         secrets.shared.lock().named.clone_from(values);
         secrets
     }
 
-    /// The value of one of those that the job was given, by its name in any case.
+    /// Looks up one of the job's secrets by name, ignoring ASCII case.
     pub(crate) fn named(&self, name: &str) -> Option<String> {
         let shared = self.shared.lock();
         let found = shared.named.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.clone())
     }
 
-    /// Masks a value that the job itself found out.
+    /// Masks a secret that the job obtained at run time.
     ///
     /// # Errors
     ///
-    /// [`TooManyMasks`]: the value is not masked, so nothing more may be shown.
+    /// [`TooManyMasks`] if a limit is exceeded. The value is not masked, so no further output may
+    /// be shown.
     pub(crate) fn add(&self, value: &str) -> Result<(), TooManyMasks> {
         let mut shared = self.shared.lock();
         let all = self.spellings_to_add(value);
@@ -146,14 +152,14 @@ impl Secrets {
         shared.add(all)
     }
 
-    /// Masks a value in what is shown, though it is no secret: whoever has it kept tells nobody
-    /// anything.
+    /// Masks a value in displayed output without treating it as a secret, so files that contain the
+    /// value can still be stored.
     pub(crate) fn add_shown(&self, value: &str) -> Result<(), TooManyMasks> {
         let is_known = self.occur_in(value);
         let mut shared = self.shared.lock();
         let all = self.spellings_to_add(value);
         if !is_known {
-            // One of its spellings may be a secret that is known by itself.
+            // An encoded form may already be registered as a secret, and must stay one.
             let new = all.iter().filter(|spelling| !shared.spellings.contains(*spelling));
             let new: Vec<_> = new.cloned().collect();
             shared.public.extend(new);
@@ -161,8 +167,8 @@ impl Secrets {
         shared.add(all)
     }
 
-    /// [`Self::add`] for a value that was just made up: what was there before cannot hold it, and is
-    /// not searched again.
+    /// Like [`Self::add`], for a newly generated value. Existing files cannot contain the value, so
+    /// files that were already scanned are not scanned again.
     pub(crate) fn add_new(&self, value: &str) -> Result<(), TooManyMasks> {
         let before = self.search();
         self.add(value)?;
@@ -171,8 +177,7 @@ impl Secrets {
         Ok(())
     }
 
-    /// Masks all these values from now on: as a whole, line by line, and in the encodings
-    /// that they usually travel in.
+    /// Masks each value as a whole, line by line, and in common encodings.
     pub fn add_all<'a>(&self, values: impl IntoIterator<Item = &'a str>) {
         let mut shared = self.shared.lock();
         for value in values {
@@ -183,19 +188,19 @@ impl Secrets {
         }
     }
 
-    /// Whether all of this is secret, however short it is.
+    /// Whether masking would replace all of `text`, however short the text is.
     pub(crate) fn cover(&self, text: &str) -> bool {
         let is_mask = |text: &str| text.as_bytes() == stream::MASK;
         is_mask(text) || self.occur_in(text) && is_mask(&self.mask(text))
     }
 
-    /// Whether nothing more of the job may be shown, because it masked too many values.
+    /// Whether all further output must be withheld because the job masked too many values.
     pub(crate) fn withhold(&self) -> bool {
         self.shared.lock().withheld
     }
 
-    /// The text with all secrets masked. Where the job masked more than is known here, it is
-    /// the reason why nothing is shown.
+    /// Returns `text` with all secrets masked. If the job has masked too many values, returns a
+    /// message that explains why the text is withheld.
     pub fn mask(&self, text: &str) -> String {
         if self.withhold() {
             return TooManyMasks.to_string();
@@ -207,7 +212,7 @@ impl Secrets {
         String::from_utf8_lossy(&out).into_owned()
     }
 
-    /// Whether the text may hold a secret.
+    /// Whether `text` may contain a secret.
     pub fn occur_in(&self, text: &str) -> bool {
         let automata = self.automata(text.len());
         self.withhold()
@@ -215,7 +220,7 @@ impl Secrets {
             || self.large.as_ref().is_some_and(|large| large.masks_any(text.as_bytes()))
     }
 
-    /// To look for what is secret by now, in large files too.
+    /// Returns a scanner for the current set of secrets, suitable for large files.
     pub(crate) fn search(&self) -> Search {
         let mut shared = self.shared.lock();
         let Shared { spellings, public, search, withheld, .. } = &mut *shared;
@@ -226,7 +231,8 @@ impl Secrets {
             .clone()
     }
 
-    /// Puts the smallest values into automata, up to `small_bytes` in total, and the rest into a table.
+    /// Puts the smallest values into automata, up to `small_bytes` in total, and the remaining
+    /// values into a fingerprint table.
     fn split_at<'a>(small_bytes: usize, values: impl IntoIterator<Item = &'a str>) -> Self {
         let mut values = Vec::from_iter(values);
         values.sort_by_key(|value| value.len());
@@ -242,8 +248,9 @@ impl Secrets {
         secrets
     }
 
-    /// The spellings of a value, without those that the large secrets cover already. Masking one of
-    /// the job's own secrets again therefore does not count against the job's limit.
+    /// Returns the encoded forms of `value` that the table of large secrets does not already
+    /// contain. Masking one of the job's large secrets again therefore does not count against the
+    /// job's limit.
     fn spellings_to_add(&self, value: &str) -> BTreeSet<Vec<u8>> {
         let mut all = BTreeSet::new();
         spellings(value, &mut all);
@@ -253,7 +260,7 @@ impl Secrets {
         all
     }
 
-    /// For a search of so many bytes.
+    /// Returns the automata to use for searching `length` bytes.
     fn automata(&self, length: usize) -> Arc<Automata> {
         self.shared.lock().automata.for_search_of(length)
     }
@@ -382,7 +389,7 @@ mod tests {
         assert!(!secrets.search().finds_in(key("of somebody else").as_bytes()));
     }
 
-    /// As an action does that fetches them from a vault.
+    /// An action that fetches keys from a vault masks them in this way.
     #[test]
     fn a_job_may_mask_ten_private_keys() {
         let secrets = Secrets::default();
@@ -479,7 +486,8 @@ mod tests {
         ) {
             let secrets = secrets(&values.iter().map(String::as_str).collect::<Vec<_>>());
             let whole = secrets.mask(&text);
-            // Nor on when the values came: these are in several automata.
+            // The result must not depend on when values were added either. Adding them one at a
+            // time spreads them over several automata.
             let secrets = Secrets::of(&[(String::new(), "z".repeat(40))].into());
             for value in &values {
                 prop_assert!(!secrets.occur_in(""));

@@ -1,4 +1,4 @@
-//! Looks for secrets in files.
+//! Scans file contents for a job's secrets.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io::{self, Read};
@@ -11,21 +11,21 @@ use steading_model::Digest;
 use super::fingerprints::Fingerprints;
 use super::spellings::{SEARCHED_BYTES_MAX, SEARCHED_BYTES_MIN};
 
-/// Up to so many bytes in all spellings the fastest automaton is used, which takes some five
-/// hundred times as much.
+/// A DFA is used if the patterns total at most this many bytes. It is the fastest matcher, but
+/// needs about 500 times the size of the patterns in memory.
 const FAST_BYTES_MAX: usize = 64 << 10;
 
-/// How much of a file is read at once, bytes.
+/// Read buffer size, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Most files that are remembered to hold nothing: as many as a large tree has.
+/// Maximum number of file digests remembered as free of secrets. Enough for a large source tree.
 const CLEAN_MAX: usize = 1 << 20;
 
-/// Says whether something holds a secret, as of when it was made. Cloned freely.
+/// Scans data for the secrets that were known when the scanner was created. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Search {
     shared: Arc<Shared>,
-    /// Files that were searched and hold nothing.
+    /// Digests of files that were scanned and contain no secret.
     clean: Arc<Mutex<HashSet<Digest>>>,
 }
 
@@ -34,7 +34,7 @@ struct Shared {
     /// Finds the small secrets, if there are any.
     spellings: Option<AhoCorasick>,
     large: Option<Arc<Fingerprints>>,
-    /// Something is secret that is not known.
+    /// Set if the set of secrets is incomplete. All data is then assumed to contain a secret.
     unknown: bool,
 }
 
@@ -50,27 +50,29 @@ impl Search {
             .collect();
         let bytes: usize = searched.iter().map(|spelling| spelling.len()).sum();
         let kind = (bytes <= FAST_BYTES_MAX).then_some(AhoCorasickKind::DFA);
-        // Its prefilter is slower than the search, for there are many spellings.
+        // With this many patterns, the prefilter slows the search down.
         let build = || AhoCorasick::builder().prefilter(false).kind(kind).build(&searched);
         let built = (!searched.is_empty()).then(build).transpose();
-        // It refuses more than some gigabytes of texts. Then all is taken to be secret.
+        // The build fails for several gigabytes of patterns. In that case, assume that all data
+        // contains a secret.
         let unknown = unknown || built.is_err();
         let spellings = built.ok().flatten();
         Self { shared: Arc::new(Shared { spellings, large, unknown }), clean: Arc::default() }
     }
 
-    /// The same, where nothing that `before` looked at can hold what is secret since then.
+    /// Reuses the list of secret-free files from `before`. Valid only if those files cannot contain
+    /// any secret that was added since.
     pub(super) fn with_clean_of(self, before: &Self) -> Self {
         Self { clean: Arc::clone(&before.clean), ..self }
     }
 
-    /// Whether there is nothing to look for.
+    /// Whether there are no secrets to scan for.
     pub(crate) fn is_idle(&self) -> bool {
         !self.shared.unknown && self.shared.spellings.is_none() && self.shared.large.is_none()
     }
 
-    /// Whether what one of them found to be clean is so for the other: no value was masked between
-    /// them that may have been there before.
+    /// Whether the scan results of `self` and `other` are interchangeable. They are unless a secret
+    /// was added in between that existing files could contain.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.clean, &other.clean)
     }
@@ -82,7 +84,7 @@ impl Search {
             || self.shared.large.as_ref().is_some_and(|large| large.finds_secret(bytes))
     }
 
-    /// Whether a file was searched that has this content, and holds nothing.
+    /// Whether a file with this digest was already scanned and contains no secret.
     pub(crate) fn knows_clean(&self, digest: &Digest) -> bool {
         self.clean.lock().contains(digest)
     }
@@ -94,27 +96,28 @@ impl Search {
         }
     }
 
-    /// Reads until a secret is found, else to the end.
+    /// Whether `file` contains a secret. Stops reading at the first match.
     pub(crate) fn finds_in_file(&self, file: impl Read) -> io::Result<bool> {
         if self.is_idle() || self.shared.unknown {
             return Ok(self.shared.unknown);
         }
-        // What may be the beginning of a secret goes on in what follows.
+        // Overlap the windows to find secrets that span two reads.
         in_windows(file, SEARCHED_BYTES_MAX - 1, |window| self.finds_in(window.bytes))
     }
 }
 
-/// A part of a file. The last bytes of each are the first ones of the next.
+/// A chunk of a file. Consecutive windows overlap.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window<'a> {
     pub(crate) bytes: &'a [u8],
-    /// The file begins with it.
+    /// True if the window starts at the beginning of the file.
     pub(crate) first: bool,
-    /// Nothing follows.
+    /// True for the final window of the file.
     pub(crate) last: bool,
 }
 
-/// Looks at a file in parts that have `overlap` bytes in common, until `look` says yes.
+/// Calls `predicate` on successive windows of `file` that overlap by `overlap` bytes. Stops and
+/// returns true as soon as `predicate` does.
 pub(crate) fn in_windows(
     mut file: impl Read,
     overlap: usize,

@@ -1,52 +1,57 @@
-//! How a secret may be written: at least as GitHub's runner knows it.
+//! Generates the spellings of a secret: the plain, escaped and encoded forms in which it may appear
+//! in output. They include every form that GitHub's runner masks.
 
 use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE, URL_SAFE_NO_PAD};
 
-/// Shortest secret that is masked, bytes: a single character would hide every such character
-/// and tell the secret by that.
+/// Minimum length in bytes of a masked secret. Masking a single character would hide every
+/// occurrence of that character and thereby reveal the secret.
 const SECRET_BYTES_MIN: usize = 2;
 
-/// Shortest spelling besides the secret itself, bytes: shorter ones occur by chance.
+/// Minimum length in bytes of an encoded form of a secret. Shorter strings occur by chance.
 const ENCODED_BYTES_MIN: usize = 4;
 
-/// Longest secret of which all spellings are known, bytes. Longer ones are files, and known
-/// line by line.
+/// Maximum size in bytes of a secret that is encoded as a whole. Longer secrets are usually files,
+/// and are encoded only line by line.
 const ENCODED_SECRET_BYTES_MAX: usize = 16 << 10;
 
-/// Shortest part of a secret that PowerShell shows by itself, bytes.
+/// Minimum length in bytes of a secret fragment that is masked because PowerShell may print it
+/// separately.
 const POWERSHELL_PART_BYTES_MIN: usize = 6;
 
-/// In a secret below so many bytes `\n` may be no line's end, as in the user's name `corp\nancy`: of it only parts
-/// from so many bytes on are masked by themselves.
+/// In a secret shorter than this many bytes, a literal `\n` may not be an escaped newline, as in
+/// the user name `corp\nancy`. The parts of such a secret are masked separately only if they have
+/// at least `PART_OF_NAME_BYTES_MIN` bytes.
 const NAME_BYTES_MAX: usize = 24;
 const PART_OF_NAME_BYTES_MIN: usize = 7;
 
-/// How `base64` and PEM break their lines, characters.
+/// Line widths of `base64` and PEM output, in characters.
 const BASE64_LINES: [usize; 2] = [76, 64];
 
-/// What stands before a secret decides where its lines break. Of those of so many bytes all pieces of
-/// some characters are known: of shorter ones a line has nearly all, longer ones have lines.
+/// Secrets in this size range are also masked in base64 fragments of `WRAPPED_FRAGMENT_CHARS`
+/// characters, because the preceding data determines where their base64 lines wrap. Shorter secrets
+/// fit almost entirely on one line, and longer secrets have lines of their own.
 const BROKEN_SECRET_BYTES: std::ops::RangeInclusive<usize> = 32..=512;
 const BROKEN_PIECE: usize = 16;
 
-/// Shortest spelling that is searched for in files, in bytes. Shorter ones occur by chance.
+/// Minimum length in bytes of a pattern that files are scanned for. Shorter patterns occur by
+/// chance.
 pub(super) const SEARCHED_BYTES_MIN: usize = 4;
 
-/// Files are searched for at most this many leading bytes of a spelling.
+/// Files are scanned for at most this many leading bytes of each pattern.
 pub(crate) const SEARCHED_BYTES_MAX: usize = 128;
 
-/// Receives spellings, possibly more than once.
+/// Callback that receives each encoded form of a secret. It may receive duplicates.
 type Sink<'a> = &'a mut dyn FnMut(&[u8]);
 
-/// Collects the spellings of a secret.
+/// Adds all plain and encoded forms of a secret to `out`.
 pub(super) fn spellings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
     for_each_spelling(value, &mut |spelling| out.extend([spelling.to_vec()]));
 }
 
-/// Generates the spellings of the whole secret and of each of its lines.
+/// Generates the plain and encoded forms of the whole secret and of each of its lines.
 pub(super) fn for_each_spelling(value: &str, out: Sink<'_>) {
     let value = value.trim_end_matches(['\r', '\n']);
     if value.trim().is_empty() {
@@ -57,11 +62,12 @@ pub(super) fn for_each_spelling(value: &str, out: Sink<'_>) {
         encodings(value, out);
     }
     let lines = value.split(['\r', '\n']);
-    // `},` is no secret.
+    // Skip lines of pure punctuation, such as `},`.
     for line in lines.clone().map(str::trim).filter(|it| it.contains(char::is_alphanumeric)) {
         add(line, SECRET_BYTES_MIN, out);
     }
-    // A key within JSON has its newlines as `\n`; whoever reads it prints lines.
+    // A key embedded in JSON has its newlines escaped as `\n`, but a program that parses the JSON
+    // prints the key as separate lines.
     let is_name =
         value.len() < NAME_BYTES_MAX && !value.contains(['"', '\n']) && value.contains("\\n");
     let least = if is_name { PART_OF_NAME_BYTES_MIN } else { ENCODED_BYTES_MIN };
@@ -82,7 +88,8 @@ pub(super) fn for_each_spelling(value: &str, out: Sink<'_>) {
     }
 }
 
-/// Of its lines that say no more than what it is, as PEM has them.
+/// Collects the encoded forms of PEM header and footer lines in `value`. These lines are the same
+/// in every key and are not confidential.
 pub(super) fn public_spellings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
     for line in value.lines().flat_map(|line| line.split("\\n")).map(str::trim) {
         if line.starts_with("-----") && line.ends_with("-----") {
@@ -110,7 +117,7 @@ fn encodings(value: &str, out: Sink<'_>) {
     base64(value, out);
 }
 
-/// As JSON, XML, HTML, Python, shells and expressions quote it.
+/// Returns `value` as escaped by JSON, XML, HTML, Python, shells and workflow expressions.
 fn escaped(value: &str) -> [String; 17] {
     let json = serde_json::Value::from(value).to_string();
     let json = &json[1..json.len() - 1];
@@ -130,7 +137,7 @@ fn escaped(value: &str) -> [String; 17] {
     [
         json.to_owned(),
         json.replace('/', "\\/"),
-        // Go's encoder escapes what HTML would take for its own.
+        // Go's JSON encoder also escapes HTML special characters.
         unicode_escaped(json, |c| matches!(c, '<' | '>' | '&')),
         ascii,
         quoted("&quot;", "&apos;"),
@@ -163,7 +170,8 @@ fn unicode_escaped(json: &str, special: fn(char) -> bool) -> String {
     escaped
 }
 
-/// As in URLs and forms, whose writers do not agree on what has to be escaped.
+/// Returns the percent-encoded forms of `value`. URL and form encoders differ in which characters
+/// they escape.
 fn percent(value: &str) -> [String; 8] {
     let encode = |kept: &str, lower: bool| -> String {
         let mut encoded = String::with_capacity(value.len());
@@ -192,7 +200,8 @@ fn percent(value: &str) -> [String; 8] {
     ]
 }
 
-/// The two parts that PowerShell shows of a command that it cannot read.
+/// Returns the two fragments of `value` that PowerShell prints separately when it fails to parse a
+/// command.
 fn powershell(value: &str) -> [Option<&str>; 2] {
     let (end, skipped) = match (value.find("&+"), value.rfind('&')) {
         (Some(at), _) => (at + 2, 1),
@@ -202,15 +211,17 @@ fn powershell(value: &str) -> [Option<&str>; 2] {
     [value.get(..end), value.get(end + skipped..)]
 }
 
-/// In base64 a secret is spelled in three ways, by where in a group of three bytes it
-/// begins. Groups that it shares with its neighbours differ and are left out.
+/// Generates the base64 forms of a secret.
+///
+/// A secret inside longer data has three encodings, depending on its offset within a three-byte
+/// group. Groups that include neighbouring bytes vary and are omitted.
 fn base64(value: &str, out: Sink<'_>) {
     // `echo` adds a newline.
     for text in [value.to_owned(), format!("{value}\n")] {
         for engine in [&STANDARD, &STANDARD_NO_PAD, &URL_SAFE, &URL_SAFE_NO_PAD] {
             let encoded = engine.encode(&text);
             for width in BASE64_LINES.into_iter().filter(|width| encoded.len() > *width) {
-                // Only the last one may be shorter, and so short that it occurs by chance.
+                // Skip the last line if it is short enough to occur by chance.
                 let lines = encoded.as_bytes().chunks(width).filter(|line| line.len() > width / 4);
                 lines.for_each(&mut *out);
             }
@@ -220,7 +231,7 @@ fn base64(value: &str, out: Sink<'_>) {
     for shift in 0..3 {
         let whole = value.as_bytes().get(shift..).unwrap_or_default();
         let whole = &whole[..whole.len() - whole.len() % 3];
-        // One group alone is four characters, which occur by chance.
+        // A single group encodes to four characters, which can occur by chance.
         if whole.len() > 3 {
             let encoded = STANDARD.encode(whole).into_bytes();
             if BROKEN_SECRET_BYTES.contains(&value.len()) {

@@ -1,4 +1,4 @@
-//! Masks a stream of bytes, however it is cut.
+//! Masks secrets in a byte stream, regardless of how the stream is split into chunks.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,19 +9,19 @@ use super::fingerprints::Cursor;
 
 pub(super) const MASK: &[u8] = b"***";
 
-/// Masks one stream of bytes.
+/// Masking state for one output stream.
 #[derive(Debug)]
 pub(crate) struct MaskStream {
     secrets: Secrets,
     automata: Arc<Automata>,
     states: Vec<u32>,
-    /// How far `held` has been searched for large secrets.
+    /// Progress of the search for large secrets in `buffered`.
     cursor: Cursor,
-    /// The last bytes, which may be the beginning of a secret.
+    /// Trailing bytes that have not been emitted because they may be the start of a secret.
     held: Vec<u8>,
-    /// The ranges of `held` that contain secrets. They may overlap.
+    /// The ranges of `buffered` that contain secrets. They may overlap.
     covered: Vec<Range<usize>>,
-    /// The last byte that was let go was masked.
+    /// True if the last emitted byte was masked, so that adjacent matches produce a single `***`.
     masking: bool,
 }
 
@@ -32,10 +32,11 @@ impl MaskStream {
         Self { secrets, automata, states, cursor: Cursor::default(), held, covered, masking: false }
     }
 
-    /// Takes `bytes` and appends to `out` what is certain.
+    /// Consumes `bytes`, and appends to `out` the masked output that later input can no longer
+    /// affect.
     pub(crate) fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
         let automata = self.secrets.automata(bytes.len());
-        // Secrets may have been added: what is held back is looked at again.
+        // If secrets were added, search the buffered bytes again.
         if !Arc::ptr_eq(&automata, &self.automata) {
             (self.states, self.automata) = (automata.start(), automata);
             self.search(0);
@@ -46,7 +47,7 @@ impl MaskStream {
         self.release(false, out);
     }
 
-    /// Lets go what was held back: nothing follows.
+    /// Flushes the buffered bytes at the end of the stream.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) {
         self.states = self.automata.start();
         self.release(true, out);
@@ -70,7 +71,7 @@ impl MaskStream {
         self.covered.push(found);
     }
 
-    /// Writes out the bytes that cannot become part of a secret any more.
+    /// Emits the buffered bytes that can no longer become part of a match.
     fn release(&mut self, is_complete: bool, out: &mut Vec<u8>) {
         let mut end = self.held.len().saturating_sub(self.automata.depth(&self.states));
         if let Some(large) = &self.secrets.large {

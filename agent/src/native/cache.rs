@@ -1,5 +1,7 @@
-//! `actions/cache`, with `/restore` and `/save`. Keys, versions and archives are those of the
-//! originals, so that each finds what the others saved.
+//! Implements `actions/cache`, `actions/cache/restore` and `actions/cache/save`.
+//!
+//! Keys, versions and archives match those of the original actions, so each implementation can
+//! restore entries that the other saved.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -13,18 +15,20 @@ use super::places::Places;
 use super::service::Service;
 use super::{input, is_on, line, lines, pack, paths, required, say, tell, unpack, venv};
 
-/// How many keys may be asked for, and how long one may be, characters.
+/// Maximum number of keys in one lookup. `KEY_CHARS_MAX` is the maximum length of a key, in
+/// characters.
 const KEYS_MAX: usize = 10;
 const KEY_CHARS_MAX: usize = 512;
 
-/// What a version says of the archive besides its paths: how it is compressed, and its format.
+/// The compression method and format version, which are hashed into the cache version together with
+/// the paths.
 const FORMAT: [&str; 2] = ["zstd-without-long", "1.0"];
 
-/// What the first script leaves for the last one.
+/// Names of the state values that the restore step passes to the post step.
 const KEY: &str = "CACHE_KEY";
 const MATCHED: &str = "CACHE_RESULT";
 
-/// `saves`: a later script of the same step is to save.
+/// Restores a cache entry. `saves` is true if the action has a post step that saves the cache.
 pub(super) fn restore(saves: bool) -> Result<(), String> {
     let keep = |state: &str, output: &str, value: &str| match saves {
         true => tell("GITHUB_STATE", state, value),
@@ -66,7 +70,7 @@ pub(super) fn restore(saves: bool) -> Result<(), String> {
     Ok(())
 }
 
-/// Why a key may be missed that somebody saved.
+/// Builds the hint printed on a cache miss, which explains why a saved key might not match.
 fn where_it_looked(variable: impl Fn(&str) -> String) -> String {
     let mode = variable("ACTIONS_CACHE_MODE");
     if CacheMode::ALL.iter().any(|it| it.as_str() == mode && !it.reads()) {
@@ -81,7 +85,7 @@ fn where_it_looked(variable: impl Fn(&str) -> String) -> String {
     )
 }
 
-/// The key of the entry, whose files are there now.
+/// Looks up a cache entry and extracts it, unless `lookup_only` is set. Returns the matched key.
 fn find(
     keys: &[String],
     paths: &[String],
@@ -99,7 +103,8 @@ fn find(
     Ok(Some(key))
 }
 
-/// Returns how many entries the archive has.
+/// Extracts a cache archive and relocates any Python virtual environments in it. Returns the number
+/// of archive entries.
 fn put(archive: impl io::Read, places: &Places) -> io::Result<u64> {
     let ((saver, archive), venvs) = (venv::saver(archive)?, RefCell::new(BTreeSet::new()));
     let entries = unpack::unpack(archive, &|path| {
@@ -109,14 +114,15 @@ fn put(archive: impl io::Read, places: &Places) -> io::Result<u64> {
         }
         path
     });
-    // Also of half an archive: steps go on with what is there.
+    // Relocate even if extraction failed partway, because later steps use the files that were
+    // extracted.
     let moved =
         venvs.take().iter().try_for_each(|it| venv::relocate(it, &places.moved(&saver, it)));
     entries.and_then(|entries| moved.map(|()| entries))
 }
 
-/// A cache that cannot be saved fails nothing. `restored`: an earlier script of the same step has
-/// looked for it.
+/// Saves a cache entry. A failure to save never fails the step. `restored` is true in the post step
+/// of `actions/cache`, which follows a restore.
 pub(super) fn save(restored: bool) -> Result<(), String> {
     let state = |name: &str| env::var(format!("STATE_{name}")).ok().filter(|_| restored);
     let key = state(KEY).unwrap_or_else(|| input("key"));
@@ -126,7 +132,8 @@ pub(super) fn save(restored: bool) -> Result<(), String> {
     }
     match try_save(&key) {
         Ok(()) => line(&format!("Cache saved with key: {key}")),
-        // Jobs side by side often want the same: only who does nothing else is told aloud.
+        // Parallel jobs often race to save the same key, so only the standalone save action reports
+        // a failure as an annotation.
         Err(why) if restored => line(&format!("[warning]Failed to save cache: {why}")),
         Err(why) => say("warning", &format!("Failed to save cache: {why}")),
     }
@@ -150,7 +157,7 @@ fn try_save(key: &str) -> Result<(), String> {
     service.finish(key, &version, upload.bytes)
 }
 
-/// Tells apart what was made of other paths.
+/// Computes the cache version, a hash that separates entries with the same key but different paths.
 fn version(paths: &[String], places: &Places) -> String {
     let told = paths.iter().map(|path| places.told(path));
     let parts: Vec<String> = told.chain(FORMAT.map(str::to_owned)).collect();
@@ -158,7 +165,7 @@ fn version(paths: &[String], places: &Places) -> String {
     hex::encode(hash)
 }
 
-/// As the original compares them.
+/// Compares keys case-insensitively, like `actions/cache`.
 fn is_same(one: &str, other: &str) -> bool {
     one.to_lowercase() == other.to_lowercase()
 }
@@ -184,7 +191,7 @@ mod tests {
 
     #[test]
     fn a_version_is_that_of_githubs_client() {
-        // What @actions/cache 6.3.0 makes of `["d"]`.
+        // The expected hash is the version that @actions/cache 6.3.0 computes for `["d"]`.
         let places = Places::new(WORKSPACE.into(), [None, None, None]);
         let version = version(&["d".to_owned()], &places);
         assert!(version.starts_with("27f8be18") && version.ends_with("f5ca"), "{version}");

@@ -1,5 +1,9 @@
-//! Actions of GitHub's that this program is itself, started as their scripts would be: by the
-//! user of the job, where its steps see the machine, with the same variables and files.
+//! Built-in actions that run as a child process of the job: `actions/cache` and the deployment
+//! helpers.
+//!
+//! The agent's own binary is started with a hidden subcommand in place of the action's script. The
+//! process has the same user, mounts, environment variables and command files that the script would
+//! have.
 
 mod cache;
 pub(crate) mod deploy;
@@ -18,19 +22,21 @@ use std::process::ExitCode;
 
 use steading_pipeline::action::NativeAction;
 
-/// This program, whatever it is called by now.
+/// Path of the running binary. It stays valid if the file is renamed or replaced.
 pub(crate) const PROGRAM: &str = "/proc/self/exe";
 
-/// Names the `tar` that makes archives, where the one on PATH may not do.
+/// Environment variable that selects the `tar` binary for creating archives, in case the `tar` on
+/// `PATH` is unsuitable.
 pub(crate) const TAR: &str = "STEADING_TAR";
 
-/// What their scripts are called, as sub-commands of this program.
+/// Names of the subcommands that replace the scripts of `actions/cache`.
 const RESTORE: &str = "action-cache-restore";
 const SAVE: &str = "action-cache-save";
 const RESTORE_ONLY: &str = "action-cache-restore-only";
 const SAVE_ONLY: &str = "action-cache-save-only";
 
-/// Says of each what its original's `action.yml` says. None: the agent runs it within itself.
+/// Returns the `action.yml` of a built-in action, which mirrors that of the original action.
+/// Returns `None` for actions that run inside the agent process.
 pub(crate) const fn metadata(action: NativeAction) -> Option<&'static str> {
     match action {
         NativeAction::Cache => Some(include_str!("cache.yml")),
@@ -48,7 +54,7 @@ pub(crate) const fn metadata(action: NativeAction) -> Option<&'static str> {
     }
 }
 
-/// Runs the script of this name; none where there is none.
+/// Runs the subcommand `name`. Returns `None` if `name` is not the subcommand of a built-in action.
 pub(crate) fn main(name: &OsStr) -> Option<ExitCode> {
     let done = match name.to_str()? {
         RESTORE => cache::restore(true),
@@ -66,13 +72,13 @@ pub(crate) fn main(name: &OsStr) -> Option<ExitCode> {
     })
 }
 
-/// An input, without the spaces around it; empty where it has no value.
+/// Returns the trimmed value of an action input, or an empty string if the input is not set.
 fn input(name: &str) -> String {
     let value = env::var(format!("INPUT_{}", name.to_uppercase())).unwrap_or_default();
     value.trim().to_owned()
 }
 
-/// The input, unless it is empty.
+/// Returns the value of an action input, or `None` if the value is empty.
 fn optional(name: &str) -> Option<String> {
     Some(input(name)).filter(|value| !value.is_empty())
 }
@@ -85,10 +91,10 @@ fn is_on(name: &str) -> bool {
     input(name).eq_ignore_ascii_case("true")
 }
 
-/// The lines of a text that say something.
+/// Splits a multiline input into trimmed, non-empty lines.
 fn lines(text: &str) -> Vec<String> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    // A space behind the exclamation mark means nothing.
+    // Whitespace after a leading `!` is ignored.
     let tight = |line: &str| match line.strip_prefix('!') {
         Some(rest) => format!("!{}", rest.trim_start()),
         None => line.to_owned(),
@@ -96,7 +102,8 @@ fn lines(text: &str) -> Vec<String> {
     lines.map(tight).collect()
 }
 
-/// Adds a value to one of the files by which a step tells its job something.
+/// Appends a name-value pair to the command file named by the environment variable `file`, such as
+/// `GITHUB_OUTPUT`.
 fn tell(file: &str, name: &str, value: &str) -> Result<(), String> {
     let mut end = "end".to_owned();
     while value.lines().any(|line| line == end) {
@@ -108,13 +115,13 @@ fn tell(file: &str, name: &str, value: &str) -> Result<(), String> {
     written.map_err(|error| format!("cannot write {file}: {error}"))
 }
 
-/// An annotation.
+/// Prints a workflow command that creates an annotation.
 fn say(level: &str, text: &str) {
     let text = text.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
     line(&format!("::{level}::{text}"));
 }
 
 fn line(text: &str) {
-    // Whoever listened is gone: then nobody misses it.
+    // A write error means that the reader has gone away, so the line is not needed.
     let _ = writeln!(io::stdout(), "{text}");
 }

@@ -1,4 +1,4 @@
-//! Makes the archive of a cache by the `tar` that its original calls, too.
+//! Creates cache archives. Like `actions/cache`, it runs the external `tar` command.
 
 use std::env;
 use std::io::{self, Write};
@@ -9,10 +9,11 @@ use std::process::{Command, Stdio};
 use super::places::Places;
 use super::{TAR, venv};
 
-/// As fast as a disk, and what `zstd` does unless told.
+/// zstd's default compression level, which is about as fast as a disk.
 const LEVEL: i32 = 3;
 
-/// Writes an archive of these files and folders, with paths from the workspace.
+/// Writes a compressed archive of the given files and directories. Entry names are relative to the
+/// workspace.
 pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> Result<(), String> {
     let failed = |error: io::Error| format!("cannot create the cache archive: {error}");
     let mut tar = Command::new(env::var_os(TAR).unwrap_or_else(|| "tar".into()))
@@ -32,7 +33,8 @@ pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> R
     }
     let (list, archive) = (tar.stdin.take(), tar.stdout.take());
     let written = std::thread::scope(|scope| {
-        // It reads on while it writes.
+        // Write the file list from another thread, because `tar` produces output while it is still
+        // reading the list.
         scope.spawn(move || list.map(|mut list| list.write_all(&names)));
         to.write_all(&venv::frame(places)?)?;
         let mut encoder = zstd::Encoder::new(to, LEVEL)?;

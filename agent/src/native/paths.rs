@@ -1,5 +1,7 @@
-//! Which files and folders a list of paths chooses, as `@actions/glob` finds them for caches: what a
-//! pattern names is chosen with all that is in it, whatever another pattern excludes there.
+//! Expands the `path` input of `actions/cache`, with the semantics of `@actions/glob`.
+//!
+//! A matching directory is selected with all of its contents, even if another pattern excludes some
+//! of them.
 
 use std::collections::HashSet;
 use std::fs;
@@ -10,13 +12,13 @@ use steading_cas::tree::{ENTRIES_MAX, Patterns, Progress};
 
 use crate::globs::{check, literal, parts_of};
 
-/// Most names that are looked at behind links: through folders that link to one another there are
-/// many more ways than files.
+/// Maximum number of paths visited through symlinks. Directories that link to each other can
+/// produce far more paths than there are files.
 const LINKED_MAX: usize = if cfg!(test) { 5_000 } else { ENTRIES_MAX };
 
-/// Returns the chosen paths that exist, omitting any path that is inside another chosen path. In
-/// contrast, `@actions/cache` 6.3.0 expands `dir/**` to both the directories and their contents, so
-/// tar archives each file again for every directory above it.
+/// Returns the existing paths that the patterns select, omitting any path inside another selected
+/// path. In contrast, `@actions/cache` 6.3.0 expands `dir/**` to both the directories and their
+/// contents, so tar archives each file again for every directory above it.
 pub(super) fn chosen(
     lines: &[String],
     workspace: &Path,
@@ -30,12 +32,12 @@ pub(super) fn chosen(
         let excludes = (line.len() - path.len()) % 2 == 1;
         let parts = parts_of(path, workspace, home);
         let (not, first) = (if excludes { "!" } else { "" }, rows.len());
-        // With a slash at its end it means folders alone.
+        // A pattern with a trailing slash matches only directories.
         let (is_deep, means_files) =
             (parts.last().is_some_and(|it| it == "**"), !path.ends_with('/'));
         rows.push(format!("{not}{}", parts.join("/")));
         if is_deep {
-            // That row stands for the folder alone.
+            // The pattern above matches only the directory itself, so add one for its entries.
             rows.push(format!("{not}{}/*", parts.join("/")));
         }
         if means_files {
@@ -59,7 +61,8 @@ pub(super) fn chosen(
         Search { patterns, for_files, deep, above, barren, circles: 0, linked: 0, found };
     begins.iter().try_for_each(|begin| search.look_at(begin, Reached::Directly))?;
     let mut found = std::mem::take(&mut search.found);
-    // `link/**` means what is behind it, too; each of the names there is chosen, or excluded, by itself.
+    // `link/**` also selects the contents of the link's target. Each entry there is matched or
+    // excluded individually.
     entered.retain(|it| it.is_symlink() && found.contains(it));
     for link in entered {
         let Ok(target) = fs::canonicalize(&link) else { continue };
@@ -79,17 +82,19 @@ pub(super) fn chosen(
 
 struct Search {
     patterns: Patterns,
-    /// Those of them that also mean what is no folder.
+    /// The subset of `patterns` that can also match non-directories.
     for_files: Patterns,
-    /// Those that also exclude all below what they match.
+    /// Indexes of the patterns that also exclude everything below a match.
     deep: Vec<usize>,
-    /// Folders on the way, by device and inode: a link may lead back.
+    /// Device and inode of each ancestor directory, used to detect symlink cycles.
     above: Vec<(u64, u64)>,
-    /// Where links led to nothing that is chosen: all packages of a workspace link to the same few.
+    /// Symlink targets under which nothing matched, with the pattern state at that point. This
+    /// avoids repeated searches when all packages of a monorepo link to the same few directories.
     barren: HashSet<((u64, u64), Progress)>,
-    /// How often a way led back. What is left out for that may be found from elsewhere.
+    /// Number of symlink cycles encountered. A search that a cycle cut short is not cached, because
+    /// the skipped paths may match when reached another way.
     circles: usize,
-    /// Names that were looked at behind links, each as often as it was reached.
+    /// Number of path visits through symlinks, counting repeat visits.
     linked: usize,
     found: Vec<PathBuf>,
 }
@@ -102,7 +107,8 @@ enum Reached {
 }
 
 impl Search {
-    /// `path`: without the first `/`.
+    /// Matches `path` and its descendants against the patterns. `path` is absolute but has no
+    /// leading `/`.
     fn look_at(&mut self, path: &Path, reached: Reached) -> Result<(), String> {
         let (name, place) = (path.to_string_lossy(), Path::new("/").join(path));
         self.linked += usize::from(reached != Reached::Directly);
@@ -113,7 +119,7 @@ impl Search {
                  `!**/node_modules/**`"
             ));
         }
-        // Where it leads: a link to nothing is nothing.
+        // Follow symlinks, and skip dangling ones.
         let Ok(about) = fs::metadata(&place) else { return Ok(()) };
         let patterns = if about.is_dir() { &self.patterns } else { &self.for_files };
         let row = patterns.deciding_below(None, &name);
@@ -159,7 +165,8 @@ mod tests {
 
     use super::*;
 
-    /// As pnpm lays it out: from the last package there are millions of ways to the first.
+    /// Uses pnpm's layout, in which millions of symlink paths lead from the last package to the
+    /// first.
     #[test]
     fn the_search_of_a_workspace_whose_packages_link_to_one_another_has_an_end() {
         let dir = tempfile::tempdir().unwrap();
@@ -183,7 +190,7 @@ mod tests {
         assert_eq!(found(&format!("**/dist\n{hint}")).unwrap(), ["0/dist", "28/dist"].map(at));
     }
 
-    /// What `@actions/cache` 6.3.0 puts into an archive.
+    /// The expected paths are the ones that `@actions/cache` 6.3.0 archives.
     #[test]
     fn paths_choose_what_they_choose_on_github() {
         let dir = tempfile::tempdir().unwrap();
@@ -207,7 +214,7 @@ mod tests {
             ("a/**", "w/a"),
             ("a/*", "w/a/.x w/a/b"),
             ("a/*\n!a/b", "w/a/.x"),
-            // What is in a folder that is chosen is in the archive.
+            // A selected directory is archived with all of its contents, despite exclusions.
             ("a\n!a/b", "w/a"),
             ("**/m", "w/p/one/m w/p/two/m"),
             ("p/*/m/1", "w/p/one/m/1"),
@@ -221,7 +228,7 @@ mod tests {
             ("a/b/*/", "w/a/b/up"),
             ("a/b/*\n!a/b/*/", "w/a/b/c.c w/a/b/c.o"),
             ("p/**\n!p", "w/p/one w/p/two"),
-            // It names these files by the link.
+            // `@actions/cache` names these files by their path through the symlink.
             ("~/out/**", "h/.npm/1 h/out"),
             ("~/out/**\n!~/out/1", "h/out"),
         ] {

@@ -1,6 +1,9 @@
-//! Where jobs have their folders. Archives name files from the workspace, as GitHub's clients do, and
-//! mostly all jobs see the same paths. Those that have to see the machine's own name theirs as if
-//! they did, too, so that each finds at home what another one had there.
+//! Maps a job's directories to the standard paths used in cache archives.
+//!
+//! Like GitHub's clients, archives name files relative to the workspace. Most jobs see the same
+//! standard paths for the workspace, home, temporary and tool directories. A job that sees host
+//! paths instead translates them on save and restore, so a file saved from one job's home directory
+//! is restored into the other job's home directory.
 
 use std::env;
 use std::path::{Component, Path, PathBuf};
@@ -14,7 +17,8 @@ const CONSTANT: [&str; 5] = [WORKSPACE, SEEN_ABOVE, SEEN_TEMP, HOME, SEEN_TOOLS]
 #[derive(Debug)]
 pub(super) struct Places {
     pub workspace: PathBuf,
-    /// The job's own folders, and how other jobs call theirs; none where it calls them so, too.
+    /// Pairs of a job directory and its standard path. Empty if the job already sees the standard
+    /// paths.
     pub others: Vec<(PathBuf, PathBuf)>,
 }
 
@@ -25,7 +29,8 @@ impl Places {
         Ok(Self::new(workspace, ["RUNNER_TEMP", "HOME", "RUNNER_TOOL_CACHE"].map(folder)))
     }
 
-    /// `others`: its temp, home and tools.
+    /// Builds the mapping. `others` holds the job's temporary, home and tool cache directories, in
+    /// that order.
     pub(super) fn new(workspace: PathBuf, others: [Option<PathBuf>; 3]) -> Self {
         let above = workspace.parent().map(Path::to_owned);
         let folders = [Some(workspace.clone()), above].into_iter().chain(others);
@@ -37,13 +42,14 @@ impl Places {
         Self { workspace, others }
     }
 
-    /// The name by which `tar` is told of a file: from the workspace, or of the machine where that is
-    /// to be put in other words.
+    /// Returns the name to pass to `tar` for `path`. The name is relative to the workspace, or
+    /// absolute if `transforms` rewrites it.
     pub(super) fn name(&self, path: &Path) -> PathBuf {
         if self.others.is_empty() { relative(path, &self.workspace) } else { path.to_owned() }
     }
 
-    /// Arguments by which `tar` names what is in the job's folders as other jobs would.
+    /// Returns the `tar --transform` arguments that rewrite the job's directories to the standard
+    /// paths.
     pub(super) fn transforms(&self) -> Vec<String> {
         if self.others.is_empty() {
             return Vec::new();
@@ -53,18 +59,18 @@ impl Places {
             text.chars().map(escape).collect::<String>()
         };
         let mut others: Vec<_> = self.others.iter().collect();
-        // What is within another one comes first.
+        // Rewrite nested directories before their parents.
         others.sort_by_key(|(own, _)| std::cmp::Reverse(own.components().count()));
         let root = (PathBuf::from("/"), PathBuf::from("/"));
         let mut all = Vec::new();
         for (own, known) in others.into_iter().chain([&root]) {
             let from = escape(own.to_string_lossy().trim_end_matches('/'), r".*[]^$\");
-            // Behind a backslash it means "or".
+            // Use a bracket expression, because `\|` means alternation.
             let from = from.replace('|', "[|]");
             let to = relative(known, Path::new(WORKSPACE));
             let to = escape(&to.to_string_lossy(), r"\|&");
             let inside = if to == "." { String::new() } else { format!("{to}/") };
-            // Not what links say: that is the job's own affair.
+            // The `S` flag leaves symlink targets as the job created them.
             all.push(format!("--transform=s|^{from}/|{inside}|S"));
             if !from.is_empty() {
                 all.push(format!("--transform=s|^{from}$|{to}|S"));
@@ -73,7 +79,7 @@ impl Places {
         all
     }
 
-    /// A path of the pipeline as other jobs write it.
+    /// Rewrites a path pattern from the workflow to use the standard paths.
     pub(super) fn told(&self, path: &str) -> String {
         let (not, path) = path.strip_prefix('!').map_or(("", path), |path| ("!", path));
         let found = self.others.iter().find_map(|(own, known)| {
@@ -84,8 +90,11 @@ impl Places {
         found.unwrap_or_else(|| format!("{not}{path}"))
     }
 
-    /// How a job with these `others` called its folders, and how this one does. Of the home only `folder` counts: it may
-    /// have been a person's, whose tools stay where they are.
+    /// Returns pairs of a directory path in the job that saved an archive and the same directory in
+    /// this job. `others` is the saving job's mapping.
+    ///
+    /// Within the home directory, only `folder` is mapped. The saving job may have used a real
+    /// user's home, and tools installed there keep their paths.
     pub(super) fn moved(
         &self,
         others: &[(PathBuf, PathBuf)],
@@ -106,15 +115,16 @@ impl Places {
         pairs.collect()
     }
 
-    /// Where the job has what an archive names so.
+    /// Returns the path to which this job extracts the archive entry `inside`.
     pub(super) fn own(&self, inside: &Path) -> PathBuf {
-        // Without a slash at its end, which would lead through a link.
+        // Drop any trailing slash, which would cause a symlink to be followed.
         let here: PathBuf = self.workspace.join(inside).components().collect();
         if self.others.is_empty() {
             return here;
         }
         let there = normal(&Path::new(WORKSPACE).join(inside));
-        // Those that hold others come after them.
+        // The list has nested directories before their parents, so the first match is the most
+        // specific.
         let found = self.others.iter().find_map(|(own, known)| {
             let rest = there.strip_prefix(known).ok()?;
             Some(if rest.as_os_str().is_empty() { own.clone() } else { own.join(rest) })
@@ -123,7 +133,7 @@ impl Places {
     }
 }
 
-/// The way from one absolute path to another.
+/// Returns `path` relative to `from`. Both must be absolute.
 fn relative(path: &Path, from: &Path) -> PathBuf {
     let shared = path.components().zip(from.components()).take_while(|(a, b)| a == b).count();
     let up = from.components().skip(shared).map(|_| Component::ParentDir);

@@ -1,4 +1,4 @@
-//! Asks the agent's service for actions, in the words of GitHub's clients.
+//! Client for the agent's Actions cache API. It uses the same protocol as GitHub's clients.
 
 use std::env;
 use std::io::{self, Read, Write};
@@ -8,22 +8,23 @@ use serde_json::{Value, json};
 use ureq::Agent;
 use ureq::http::Response;
 
-/// Sent at once, bytes.
+/// Size of one upload block, in bytes.
 const BLOCK_BYTES: usize = 32 << 20;
 
-/// How long an answer may take: the archive may have to come from far away.
+/// Response timeout. It is long because the agent may have to fetch the archive from remote storage
+/// first.
 const ANSWER_MAX: Duration = Duration::from_secs(3_600);
 
 const CACHES: &str = "twirp/github.actions.results.api.v1.CacheService";
 
-/// What a conflict means where nothing more is known of it.
+/// Generic error message for an HTTP 409 response.
 const THERE_ALREADY: &str = "the cache entry already exists";
 
-/// The service, as the job may ask it.
+/// A cache API client that authenticates with the job's runtime token.
 #[derive(Debug)]
 pub(super) struct Service {
     agent: Agent,
-    /// Ends in `/`.
+    /// Base URL of the API, with a trailing `/`.
     origin: String,
     token: String,
 }
@@ -33,7 +34,7 @@ impl Service {
         let variable = |name: &str| env::var(name).map_err(|_| format!("{name} is not set"));
         let agent = Agent::config_builder()
             .http_status_as_error(false)
-            // It is on this machine.
+            // The API server is on this host, so bypass any proxy.
             .proxy(None)
             .timeout_recv_response(Some(ANSWER_MAX))
             .build();
@@ -42,7 +43,7 @@ impl Service {
         Ok(Self { agent: agent.into(), origin, token })
     }
 
-    /// The key that is found for these, and where its archive is.
+    /// Looks up a cache entry. Returns the matched key and the download URL of its archive.
     pub(super) fn find(
         &self,
         keys: &[String],
@@ -63,7 +64,7 @@ impl Service {
         }
     }
 
-    /// Begins an entry, and gives what takes its archive.
+    /// Reserves a cache entry and returns a writer for its archive.
     pub(super) fn create(&self, key: &str, version: &str) -> Result<Upload<'_>, String> {
         let made = self.ask("CreateCacheEntry", &json!({"key": key, "version": version}))?;
         let made = made.ok_or_else(|| {
@@ -89,7 +90,8 @@ impl Service {
         Ok(())
     }
 
-    /// None: the entry is somebody else's already.
+    /// Calls a Twirp method. Returns `None` on a conflict, which means that another job owns the
+    /// entry.
     fn ask(&self, method: &str, asked: &Value) -> Result<Option<Value>, String> {
         let request = self.agent.post(format!("{}{CACHES}/{method}", self.origin));
         let request = request
@@ -113,14 +115,14 @@ fn why(mut response: Response<ureq::Body>) -> String {
     said["msg"].as_str().map_or_else(|| response.status().to_string(), str::to_owned)
 }
 
-/// Sends what is written in blocks; `flush` puts them together.
+/// Uploads written data in blocks. `flush` commits the block list.
 #[derive(Debug)]
 pub(super) struct Upload<'a> {
     service: &'a Service,
     url: String,
     block: Vec<u8>,
     sent: Vec<String>,
-    /// How much was written.
+    /// Total number of bytes written.
     pub(super) bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Unpacks the archive of a cache with several threads: its time goes into making files.
+//! Extracts cache archives. File creation dominates the time, so several threads write the files.
 
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -19,64 +19,68 @@ use nix::unistd::geteuid;
 use parking_lot::Mutex;
 use tar::{Archive, Entry, EntryType};
 
-/// Larger files are written as they come, bytes.
+/// Files up to this size in bytes are buffered for the writer threads. Larger files are streamed to
+/// disk by the reading thread.
 const HELD_BYTES_MAX: u64 = 1 << 20;
 
-/// What is unpacked at once, bytes.
+/// Size of the decompression buffer, in bytes.
 const READ_BYTES: usize = 128 << 10;
 
-/// What goes to another thread at once, and how often that may wait.
+/// Maximum number of entries in a batch for a writer thread. `BATCH_BYTES` limits the size of a
+/// batch, and `BATCHES_MAX` limits the number of queued batches.
 const BATCH_FILES: usize = 64;
 const BATCH_BYTES: usize = 256 << 10;
 const BATCHES_MAX: usize = 16;
 
-/// A path that is as long may be cut, and whole in an entry before.
+/// A header path of this length may be truncated, with the full path stored in a preceding entry.
 const HEADER_PATH_BYTES: usize = 99;
 
-/// The usual rights of folders.
+/// Default directory permissions.
 const FOLDER_MODE: u32 = 0o755;
 
-/// More threads wait for each other.
+/// Maximum number of writer threads. Additional threads only add contention.
 const THREADS_MAX: usize = 8;
 
-/// What compressors may look back, as a power of two: older clients of GitHub's use it.
+/// Base-2 logarithm of the largest accepted zstd window. Older GitHub clients compress with a
+/// window of this size.
 const WINDOW_LOG_MAX: u32 = 30;
 
 #[derive(Clone, Copy, Debug)]
 struct About {
     mode: u32,
-    /// Where it is another one than who unpacks, which root alone may say.
+    /// User and group to assign. Set only when extracting as root and the entry has a different
+    /// owner.
     owner: Option<(u32, u32)>,
     modified: TimeSpec,
 }
 
-/// What is to be made at a path.
+/// A file or directory that is queued for a writer thread.
 struct Held {
     path: PathBuf,
     about: About,
-    /// A small file's; none for a folder.
+    /// Contents of a small file, or `None` for a directory.
     bytes: Option<Vec<u8>>,
 }
 
-/// What has to wait until all files are there.
+/// Work that is deferred until all files have been written.
 struct Rest {
     entries: u64,
-    /// The first error about a single path.
+    /// The first error that affected only a single path.
     failed: io::Result<()>,
-    /// With whether they have their rights.
+    /// Extracted directories. The flag is true if the directory already has its final permissions.
     folders: Vec<(PathBuf, About, bool)>,
-    /// Links to other files of the archive.
+    /// Hard links to create, as pairs of path and target.
     links: Vec<(PathBuf, PathBuf)>,
     symlinks: HashSet<PathBuf>,
 }
 
-/// Writes the files of a compressed archive, each to where `at` says for its path.
-/// Returns how many entries it has.
+/// Extracts a zstd-compressed tar archive. `at` maps each entry's path to its destination. Returns
+/// the number of entries.
 pub(super) fn unpack(archive: impl Read, at: &dyn Fn(&Path) -> PathBuf) -> io::Result<u64> {
     let mut decoder = zstd::Decoder::new(archive)?;
     decoder.window_log_max(WINDOW_LOG_MAX)?;
-    // As `tar` has it: root gives files the very rights that they had, and their owners.
-    // The process does nothing else, so nothing is taken off the rights of files meanwhile.
+    // Like `tar`, restore exact permissions and owners only when running as root. Clearing the
+    // process-wide umask is safe because this process does nothing else.
     let (mask, is_root) = (umask(Mode::empty()), geteuid().is_root());
     let rights = if is_root { 0o7777 } else { 0o777 & !mask.bits() };
     let (sender, receiver) = sync_channel(BATCHES_MAX);
@@ -97,14 +101,16 @@ pub(super) fn unpack(archive: impl Read, at: &dyn Fn(&Path) -> PathBuf) -> io::R
     umask(mask);
     let mut rest = rest?;
     for (path, target) in std::mem::take(&mut rest.links) {
-        // What an archive has twice is a link to itself the second time, by another way perhaps.
+        // A file that was archived twice appears the second time as a hard link to itself, possibly
+        // under a different path.
         let inode =
             |path: &Path| fs::symlink_metadata(path).map(|about| (about.dev(), about.ino())).ok();
         if inode(&path).is_none_or(|known| Some(known) != inode(&target)) {
             rest.note(replacing(&path, || fs::hard_link(&target, &path)));
         }
     }
-    // What is in them changed their dates, and may have needed other rights.
+    // Set directory metadata last. Creating files changes a directory's modification time, and its
+    // final permissions may not allow writing.
     for (path, about, is_done) in std::mem::take(&mut rest.folders).into_iter().rev() {
         let own = || match about.owner {
             Some((user, group)) => lchown(&path, Some(user), Some(group)),
@@ -123,7 +129,7 @@ pub(super) fn unpack(archive: impl Read, at: &dyn Fn(&Path) -> PathBuf) -> io::R
 }
 
 impl Rest {
-    /// One path that is in the way keeps no other one from being there.
+    /// Records the first error, so that extraction can continue with the remaining paths.
     fn note(&mut self, done: io::Result<()>) {
         if self.failed.is_ok() {
             self.failed = done;
@@ -131,7 +137,7 @@ impl Rest {
     }
 }
 
-/// Something that is read once, from its beginning to its end.
+/// Adds forward-only seeking to a sequential reader.
 struct Forward<R> {
     archive: R,
     at: u64,
@@ -178,13 +184,14 @@ fn read_all(
         symlinks: HashSet::new(),
     };
     let (mut batch, mut held) = (Vec::new(), 0);
-    // A folder that was made just now: what stands below it is of this archive.
+    // The directory that this extraction most recently created. Everything below it comes from this
+    // archive.
     let mut new: Option<PathBuf> = None;
-    // A writer that failed says why.
+    // If a writer thread has failed, joining the thread reports the cause.
     let send = |batch| {
         sender.send(batch).map_err(|_| io::Error::other("all extraction threads have stopped"))
     };
-    // The `tar` crate clears 32 KiB before each entry where it cannot seek.
+    // Without `Seek`, the `tar` crate zeroes a 32 KiB buffer before each entry.
     for entry in Archive::new(Forward { archive, at: 0 }).entries_with_seek()? {
         let mut entry = entry?;
         let (about, is_renamed) = about(&mut entry, rights, is_root)?;
@@ -198,7 +205,8 @@ fn read_all(
         rest.entries += 1;
         match (kind, target) {
             (EntryType::Directory, _) => {
-                // It has its rights at once if they are the usual ones, whoever makes it.
+                // A directory with the default mode and owner is created with its final
+                // permissions, whichever thread creates it.
                 let is_usual = about.mode == FOLDER_MODE && about.owner.is_none();
                 let is_below = new.as_ref().is_some_and(|new| path.starts_with(new));
                 let made = if is_below && !rest.symlinks.contains(&path) {
@@ -233,7 +241,7 @@ fn read_all(
                 let written = write(&path, about, |file| io::copy(&mut entry, file).map(drop));
                 rest.note(written);
             }
-            // Pipes and devices, which no build keeps.
+            // Skip FIFOs and device nodes, which builds do not cache.
             _ => (),
         }
         if batch.len() >= BATCH_FILES || held >= BATCH_BYTES {
@@ -271,14 +279,15 @@ fn write(
     if let Some((user, group)) = about.owner {
         fchown(&file, Some(user), Some(group))?;
     }
-    // Writing, and another owner, take these away.
+    // Writing and changing the owner clear the setuid and setgid bits, so set the mode again.
     if about.mode & 0o7000 != 0 {
         file.set_permissions(Permissions::from_mode(about.mode))?;
     }
     Ok(futimens(file.as_fd(), &TimeSpec::UTIME_OMIT, &about.modified)?)
 }
 
-/// Makes something new where a file or link may be, in a folder that may be missing.
+/// Calls `make` to create `path`. If necessary, removes an existing entry or creates missing parent
+/// directories, and retries.
 fn replacing<T>(path: &Path, make: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let made = make().or_else(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
@@ -294,14 +303,15 @@ fn replacing<T>(path: &Path, make: impl Fn() -> io::Result<T>) -> io::Result<T> 
     made.map_err(|error| io::Error::new(error.kind(), format!("`{}`: {error}", path.display())))
 }
 
-/// Open to who fills it, whatever its rights will be. Whether there was nothing before.
+/// Creates a directory that its owner can write to, regardless of its final mode. Returns true if
+/// the first attempt succeeded, which proves that the directory is new.
 fn make_folder(path: &Path, mode: u32) -> io::Result<bool> {
     let mode = if mode == FOLDER_MODE { mode } else { 0o700 };
     let make = || DirBuilder::new().mode(mode).create(path);
     if make().is_ok() {
         return Ok(true);
     }
-    // Another thread may make it this moment, for a file in it.
+    // Another thread may be creating the same directory as the parent of a file.
     let is_there = || fs::symlink_metadata(path).is_ok_and(|about| about.is_dir());
     replacing(path, || make().or_else(|error| if is_there() { Ok(()) } else { Err(error) }))?;
     Ok(false)
@@ -312,7 +322,7 @@ fn date(path: &Path, about: About) -> io::Result<()> {
     Ok(utimensat(AT_FDCWD, path, &TimeSpec::UTIME_OMIT, &about.modified, flags)?)
 }
 
-/// What an entry says of itself, and whether its path is elsewhere than in its header.
+/// Returns an entry's metadata, and whether its full path may be stored outside the header.
 fn about<R: Read>(
     entry: &mut Entry<'_, R>,
     rights: u32,
@@ -334,12 +344,12 @@ fn about<R: Read>(
     Ok((About { mode, owner, modified }, is_renamed))
 }
 
-/// Seconds since the epoch, with up to nine digits of the next one.
+/// Parses a PAX timestamp: seconds since the epoch, with up to nine fractional digits.
 fn time_of(text: &str) -> Option<TimeSpec> {
     let (seconds, part) = text.split_once('.').unwrap_or((text, ""));
     let nanoseconds = format!("{part:0<9.9}").parse::<i64>().ok()?;
     let seconds = seconds.parse::<i64>().ok()?;
-    // Before the epoch the part leads further back.
+    // In a negative timestamp, the fractional part is negative too.
     Some(match text.starts_with('-') && nanoseconds > 0 {
         true => TimeSpec::new(seconds - 1, 1_000_000_000 - nanoseconds),
         false => TimeSpec::new(seconds, nanoseconds),
@@ -369,7 +379,7 @@ mod tests {
         for name in ["a/file", "a/closed", "a"] {
             date(&from.join(name), About { mode: 0, owner: None, modified }).unwrap();
         }
-        // What was there before goes, also where it led elsewhere.
+        // Existing entries, including symlinks, must be replaced and not followed.
         fs::write(dir.path().join("kept"), "old").unwrap();
         symlink(dir.path().join("kept"), into.join("a/file")).unwrap();
         fs::write(into.join("a/stays"), "").unwrap();

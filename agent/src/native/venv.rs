@@ -2,13 +2,13 @@
 //!
 //! A virtual environment contains the paths of the job that created it. In a job with other paths,
 //! the environment would either fail to start or import modules from another job's workspace.
-//! Giving each slot its own cache version would not work, because jobs in different slots could no
-//! longer pass files to each other through the cache.
+//! Giving each slot its own cache version would not work, because jobs in different slots could
+//! then not pass files to each other through the cache.
 //!
 //! A cache archive therefore begins with the directory paths of the job that saved it, unless that
-//! job used the constant paths that most jobs see (`places.rs`). The paths are stored in a zstd
-//! skippable frame (RFC 8878, 3.1.2), which other clients ignore. The frame holds a JSON list of
-//! pairs: the job's own path and the constant path.
+//! job used the standard paths that most jobs see (see `PathMapping`). The paths are stored in a
+//! zstd skippable frame (RFC 8878, 3.1.2), which other clients ignore. The frame holds a JSON list
+//! of pairs: the job's own path and the standard path.
 
 use std::fs;
 use std::io::{self, Cursor, Read};
@@ -19,15 +19,16 @@ use aho_corasick::{AhoCorasick, MatchKind};
 
 use super::places::Places;
 
-/// Each one has this at its top.
+/// File that marks the root directory of a virtual environment.
 pub(super) const MARK: &str = "pyvenv.cfg";
 
 const MAGIC: [u8; 4] = 0x184D_2A57_u32.to_le_bytes();
 
-/// Of the frame, and of a file that is changed.
+/// Maximum size in bytes of the path frame, and of a file that is rewritten.
 const BYTES_MAX: u64 = 256 << 10;
 
-/// What the archive of a job begins with.
+/// Returns the skippable zstd frame that records the job's directory paths, or nothing if the job
+/// uses the standard paths.
 pub(super) fn frame(places: &Places) -> io::Result<Vec<u8>> {
     if places.others.is_empty() {
         return Ok(Vec::new());
@@ -36,7 +37,8 @@ pub(super) fn frame(places: &Places) -> io::Result<Vec<u8>> {
     Ok([&MAGIC[..], &(json.len() as u32).to_le_bytes(), &json].concat())
 }
 
-/// The folders of the job that saved it, and all of the archive.
+/// Reads the directory paths of the job that saved `archive`. Also returns a reader for the whole
+/// archive.
 pub(super) fn saver(mut archive: impl Read) -> io::Result<(Vec<(PathBuf, PathBuf)>, impl Read)> {
     let mut head = vec![0; 8];
     archive.read_exact(&mut head)?;
@@ -47,7 +49,8 @@ pub(super) fn saver(mut archive: impl Read) -> io::Result<(Vec<(PathBuf, PathBuf
     Ok((serde_json::from_slice(&head[8..]).unwrap_or_default(), Cursor::new(head).chain(archive)))
 }
 
-/// Puts the second path of each pair for the first: in scripts, links, and what leads to editable installs.
+/// Replaces the first path of each pair in `moved` with the second, in the environment's scripts,
+/// symlinks and editable-install metadata.
 pub(super) fn relocate(venv: &Path, moved: &[(String, String)]) -> io::Result<()> {
     if moved.iter().all(|(from, to)| from == to) {
         return Ok(());
@@ -68,7 +71,7 @@ pub(super) fn relocate(venv: &Path, moved: &[(String, String)]) -> io::Result<()
         });
         Some(new).filter(|new| new != text)
     };
-    // What a link leads to is not the environment's.
+    // Do not follow symlinks that lead out of the environment.
     let is_own = |folder: &Path| folder.canonicalize().is_ok_and(|it| it.starts_with(&venv));
     let within = |folder: PathBuf| {
         let entries = is_own(&folder).then(|| fs::read_dir(folder).ok()).flatten();
@@ -87,7 +90,8 @@ pub(super) fn relocate(venv: &Path, moved: &[(String, String)]) -> io::Result<()
             && about.len() <= BYTES_MAX
             && let Some(new) = fs::read_to_string(&path).ok().as_deref().and_then(changed)
         {
-            // It may be a hard link to uv's cache. Its new date lets Python compile it anew.
+            // Recreate the file, because it may be a hard link into uv's cache. The new
+            // modification time makes Python recompile it.
             fs::remove_file(&path).and_then(|()| fs::write(&path, new))?;
             fs::set_permissions(&path, about.permissions())?;
         }

@@ -1,49 +1,52 @@
-//! GCE's metadata server: what it says of this machine, and of its end.
+//! Reads machine properties and preemption notices from GCE's metadata server.
 //!
-//! `instance/preempted` turns from FALSE to TRUE when a spot machine is taken away, and
-//! `instance/maintenance-event` says TERMINATE_ON_HOST_MAINTENANCE where a machine is
-//! stopped that cannot be moved. Each is asked for once as it is, and from then on with
-//! `wait_for_change` and the tag of the last answer, so that no change is missed between
-//! two questions. The server answers 503 while it is restarted, and may close the
-//! connection at any time: it is asked again. An answer without its own header is not
-//! its (a network that answers for everybody), and tells nothing.
+//! `instance/preempted` changes from `FALSE` to `TRUE` when a spot machine is preempted.
+//! `instance/maintenance-event` becomes `TERMINATE_ON_HOST_MAINTENANCE` when a machine that cannot
+//! be migrated is about to stop.
+//!
+//! The agent reads each entry once, then long-polls with `wait_for_change` and the last ETag, so
+//! that no change is missed between requests. Failed requests are retried, because the server
+//! returns 503 while it restarts and may close connections at any time. A response without the
+//! `Metadata-Flavor` header is ignored; it may come from a captive portal.
 
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// Where it is unless GCE_METADATA_HOST says otherwise.
+/// The server's host name, unless `GCE_METADATA_HOST` overrides it.
 pub const HOST_DEFAULT: &str = "metadata.google.internal";
 
-/// How long the server is to wait for a change, seconds.
+/// How long the server holds a long-poll request, in seconds.
 const WAIT_S: u64 = 60;
 
-/// How long one question may take beyond what the server is to wait.
+/// Timeout for a request, in addition to the long-poll time.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// Before the server is asked again that gave no answer.
+/// Delay before retrying a failed request.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// And one that has no such entry: a proxy that hides it, or another version.
+/// Delay before retrying an entry that does not exist, for example because a proxy hides it or the
+/// server's version differs.
 const PAUSE_WITHOUT: Duration = Duration::from_secs(60);
 
-/// Longest answer, bytes. A value takes a hundred.
+/// Maximum size of a response, in bytes. A typical response has about 100 bytes.
 const ANSWER_BYTES_MAX: u64 = 64 << 10;
 
-/// Of the server's answers, and of what is asked.
+/// The header that both requests and genuine responses carry.
 const FLAVOR: &str = "Metadata-Flavor";
 
-/// For how long it is asked at the start whether the machine may be taken away.
+/// How long the agent keeps trying at startup to find out whether this is a spot machine.
 const KIND_MAX: Duration = Duration::from_secs(30);
 
-/// The entry, the value that is a notice, and what that is called.
+/// Each kind of notice: the metadata entry, the value that signals the notice, and its name in
+/// logs.
 const NOTICES: [(&str, &str, &str); 2] = [
     ("instance/preempted", "TRUE", "GCE: preempted"),
     ("instance/maintenance-event", "TERMINATE_ON_HOST_MAINTENANCE", "GCE: maintenance"),
 ];
 
-/// Waits for a notice. Returns which.
+/// Waits for a notice, and returns its name.
 pub async fn noticed(host: &str) -> &'static str {
     let [one, other] = NOTICES.map(|(entry, value, notice)| async move {
         becomes(host, entry, value).await;
@@ -55,7 +58,7 @@ pub async fn noticed(host: &str) -> &'static str {
     }
 }
 
-/// The notice that stands now, if the server says of one.
+/// Returns the name of the currently active notice, if there is one.
 pub async fn standing(host: &str) -> Option<&'static str> {
     for (entry, value, notice) in NOTICES {
         if ask(host, entry, None).await.ok().flatten().is_some_and(|it| it.value == value) {
@@ -65,8 +68,7 @@ pub async fn standing(host: &str) -> Option<&'static str> {
     None
 }
 
-/// What a machine is: pool-independent facts for the agent's properties, and whether it
-/// may be taken away.
+/// The properties of a GCE machine, including whether it can be preempted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
     pub zone: Option<String>,
@@ -74,11 +76,13 @@ pub struct Machine {
     pub spot: bool,
 }
 
-/// Asks what this machine is. Zone and type are left out where the server does not say them. `is_spot`: that is known.
+/// Reads this machine's properties. The zone and machine type are omitted if they are unavailable.
+/// Set `is_spot` if the machine is already known to be a spot machine.
 ///
 /// # Errors
 ///
-/// It does not say whether this is a spot machine: taken for one that stays, that would get deploys.
+/// The server does not report whether this is a spot machine. Assuming an on-demand machine would
+/// be unsafe, because deployments would then be scheduled here.
 pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
     let until = tokio::time::Instant::now() + KIND_MAX;
     let kind = loop {
@@ -110,13 +114,13 @@ pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
     })
 }
 
-/// Waits until the entry has this value.
+/// Waits until `entry` has `value`.
 async fn becomes(host: &str, entry: &str, value: &str) {
     let mut tag: Option<String> = None;
     loop {
         match ask(host, entry, tag.as_deref()).await {
             Ok(Some(answer)) if answer.value == value => return,
-            // Without a tag a change could be missed, and a loop would not wait.
+            // Long polling needs an ETag, so sleep to avoid a busy loop.
             Ok(Some(answer)) if answer.tag.is_none() => tokio::time::sleep(PAUSE).await,
             Ok(Some(answer)) => tag = answer.tag,
             Ok(None) => {
@@ -137,7 +141,7 @@ struct Answer {
     tag: Option<String>,
 }
 
-/// Why there is no answer.
+/// Why a metadata request failed.
 #[derive(Debug, thiserror::Error)]
 enum AskError {
     #[error("the request timed out")]
@@ -152,8 +156,8 @@ enum AskError {
     Form,
 }
 
-/// Asks for the entry; with a tag, for the next value after that one. None: there is no
-/// such entry.
+/// Reads `entry`. With an ETag in `tag`, waits for the value to change. Returns `None` if the entry
+/// does not exist.
 async fn ask(host: &str, entry: &str, tag: Option<&str>) -> Result<Option<Answer>, AskError> {
     let wait = tag.map_or(Duration::ZERO, |_| Duration::from_secs(WAIT_S));
     let text = tokio::time::timeout(wait + ANSWER_MAX, exchange(host, entry, tag));
@@ -168,7 +172,7 @@ async fn exchange(host: &str, entry: &str, tag: Option<&str>) -> Result<Vec<u8>,
         Some(tag) => format!("?wait_for_change=true&last_etag={tag}&timeout_sec={WAIT_S}"),
         None => String::new(),
     };
-    // 1.0: the answer ends with the connection, and comes in one piece.
+    // Use HTTP/1.0, so that the response is not chunked and ends when the connection closes.
     let request = format!(
         "GET /computeMetadata/v1/{entry}{query} HTTP/1.0\r\nHost: {host}\r\n{FLAVOR}: Google\r\n\r\n"
     );
@@ -195,7 +199,7 @@ fn read(text: &[u8]) -> Result<Option<Answer>, AskError> {
         404 => return Ok(None),
         status => return Err(AskError::Status(status)),
     }
-    // A connection that broke must not turn one word into another.
+    // Reject a truncated body, which could be mistaken for a different value.
     let length = header("Content-Length").and_then(|length| length.parse::<usize>().ok());
     if length.is_some_and(|length| length != body.len()) {
         return Err(AskError::Form);
@@ -215,12 +219,12 @@ mod tests {
 
     use super::*;
 
-    /// The value and tag of the one entry that changes, and what to do first.
+    /// A fake metadata server whose `instance/preempted` entry can be changed.
     #[derive(Clone)]
     struct Server {
         host: String,
         value: watch::Sender<&'static str>,
-        /// Answers that come before the right ones.
+        /// Faulty responses that are sent before the correct ones.
         faults: Arc<Mutex<Vec<&'static str>>>,
     }
 
@@ -261,7 +265,7 @@ mod tests {
                 "preempted" => {
                     let mut value = self.value.subscribe();
                     let seen = |value: &str| format!("last_etag=e{}", value.len());
-                    // Holds the answer back until the value is another one.
+                    // Hold the response until the value changes.
                     let next = value.wait_for(|value| !entry.contains(&seen(value))).await;
                     let value: &str = next.as_deref().unwrap();
                     ok(value, &format!("e{}", value.len()))
@@ -290,7 +294,7 @@ mod tests {
         let noticed = noticed(&server.host);
         tokio::pin!(noticed);
         let asked = async {
-            // Both the first question and the one that waits are there.
+            // Wait until a request for the entry has reached the server.
             while server.value.receiver_count() == 0 {
                 tokio::task::yield_now().await;
             }
@@ -308,9 +312,9 @@ mod tests {
         let mut tasks = JoinSet::new();
         let faults = [
             "HTTP/1.1 503 Unavailable\r\nMetadata-Flavor: Google\r\n\r\nTRUE",
-            // A network that answers for everybody.
+            // A captive portal, which does not send the `Metadata-Flavor` header.
             "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nTRUE",
-            // Cut off.
+            // A truncated body.
             "HTTP/1.1 200 OK\r\nMetadata-Flavor: Google\r\nContent-Length: 9\r\n\r\nTRUE",
             "",
         ];

@@ -1,9 +1,10 @@
-//! Notices that the machine is about to be taken away: from GCE's metadata server, and
-//! from a file (other clouds' hooks, and people). TERM, the third one, is heard by
-//! whoever owns the process.
+//! Detects notices that the machine is about to be preempted.
 //!
-//! A notice that is missed costs an attempt's work, one that is made up costs an idle
-//! machine. So nothing but the exact words is a notice, and no failure to ask is one.
+//! Notices come from GCE's metadata server, or from a file that an operator or another cloud's hook
+//! creates. The embedding program handles the third source, `SIGTERM`.
+//!
+//! A missed notice wastes one job attempt, but a false notice leaves the machine idle. Only an
+//! exact match therefore counts as a notice, and a failed request never does.
 
 pub mod gce;
 
@@ -12,24 +13,24 @@ use std::time::Duration;
 
 use steading_base::if_any;
 
-/// How often the file is looked for: a small part of the shortest window there is.
+/// Poll interval for the notice file. It is a small fraction of the shortest notice period.
 const FILE_POLL: Duration = Duration::from_millis(100);
 
-/// How often a notice that stood at the start is looked at again.
+/// Poll interval for a notice that was already active at startup.
 const STANDING_POLL: Duration = Duration::from_secs(1);
 
-/// Where notices come from.
+/// The sources of preemption notices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preemption {
-    /// When this file is there, the machine is about to go.
+    /// A file whose existence signals preemption.
     pub file: Option<PathBuf>,
     /// `HOST` or `HOST:PORT` of GCE's metadata server.
     pub gce: Option<String>,
 }
 
 impl Preemption {
-    /// Waits while a notice stands. An agent that has left for one is started again at once by what
-    /// keeps it running, and must not take jobs then.
+    /// Waits until no notice is active. A service manager immediately restarts an agent that exited
+    /// because of a notice, and the restarted agent must not accept jobs.
     pub(crate) async fn none_stands(&self, health: &crate::observed::Health) {
         let mut is_told = false;
         while let Some(notice) = self.standing().await {
@@ -51,7 +52,8 @@ impl Preemption {
         gce::standing(self.gce.as_ref()?).await.map(str::to_owned)
     }
 
-    /// Waits for the first notice, for ever where none can come. Returns who gave it.
+    /// Waits for the first notice, and returns the name of its source. Never completes if no source
+    /// is configured.
     pub async fn noticed(&self) -> &'static str {
         tokio::select! {
             () = if_any(self.file.as_deref().map(appears)) => "file",
@@ -65,7 +67,7 @@ async fn appears(path: &Path) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        // What cannot be looked at is not there.
+        // Treat an inaccessible file as absent.
         if tokio::fs::try_exists(path).await.unwrap_or(false) {
             return;
         }

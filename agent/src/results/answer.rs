@@ -1,4 +1,4 @@
-//! How requests are read, and in what words they are answered.
+//! HTTP helpers for the runtime API: reading requests, and building responses and Twirp errors.
 
 use std::io;
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use steading_base::blocking;
 use super::Job;
 use super::upload::Upload;
 
-/// Largest request that is no upload, bytes.
+/// Maximum size in bytes of a request body other than an upload.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// Read from the disk and written to it at once, bytes.
+/// Buffer size for disk reads and writes, in bytes.
 pub(super) const PIECE_BYTES: usize = 1 << 20;
 
-/// Longest name of a block, bytes. Azure allows 64, in Base64.
+/// Maximum length of a block ID, in bytes. Azure allows 64 bytes before base64 encoding.
 const BLOCK_ID_BYTES_MAX: usize = 100;
 
-/// How long a client may say nothing within a request.
+/// Timeout for a client that stalls while sending a request body.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Why a request is refused, in words that clients of Twirp understand. Always JSON: what is not
-/// they take for a broken proxy, and ask again and again.
+/// An error response in Twirp's format. The body is always JSON, because clients treat anything
+/// else as a proxy failure and keep retrying.
 #[derive(Clone, Debug)]
 pub(super) struct Refusal {
     pub(super) status: StatusCode,
@@ -54,12 +54,12 @@ impl Refusal {
         Self::invalid(&format!("cannot parse the request body: {error}"))
     }
 
-    /// Worth another try.
+    /// A transient error that the client may retry.
     pub(super) fn unavailable(why: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &why.to_string())
     }
 
-    /// No other try will do.
+    /// A permanent refusal to write to the cache.
     pub(super) fn denied(why: &str) -> Self {
         Self::forbidden(&format!("cache write denied: {why}"))
     }
@@ -68,7 +68,8 @@ impl Refusal {
         Self::new(StatusCode::FORBIDDEN, "permission_denied", message)
     }
 
-    /// Any other answer stops some clients for the rest of the build.
+    /// A conflict with an existing entry. Any other status would make some clients stop for the
+    /// rest of the build.
     pub(super) fn taken(message: &str) -> Self {
         Self::new(StatusCode::CONFLICT, "already_exists", message)
     }
@@ -78,7 +79,7 @@ impl Refusal {
     }
 }
 
-/// Does work that blocks. However it fails, the action may ask again.
+/// Runs blocking disk I/O on a worker thread. Every failure is reported as retryable.
 pub(super) async fn on_disk<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Refusal> {
@@ -91,30 +92,30 @@ pub(super) fn open_upload(job: &Job, number: u64) -> Result<Arc<Upload>, Refusal
         .ok_or_else(|| Refusal::not_found("upload not found: it has finished or was never started"))
 }
 
-/// What the client calls us.
+/// Returns the server's origin as the client sees it, taken from the `Host` header.
 pub(super) fn origin(request: &Request<Incoming>) -> String {
     let host = request.headers().get("host").and_then(|host| host.to_str().ok());
     format!("http://{}", host.unwrap_or_default())
 }
 
-/// A part of the query.
+/// Returns the decoded value of a query parameter.
 pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
     within(uri.query().unwrap_or_default(), name)
 }
 
-/// Some clients write a space as `+`.
+/// Returns the `audience` query parameter. Some clients encode a space in it as `+`.
 pub(super) fn audience(uri: &Uri) -> Option<String> {
     within(&uri.query().unwrap_or_default().replace('+', "%20"), "audience")
 }
 
-/// A `+` stays: ids of blocks are base64.
+/// Finds and percent-decodes a query parameter. A `+` is preserved, because block IDs are base64.
 fn within(query: &str, name: &str) -> Option<String> {
     let parts = query.split('&');
     let value = parts.filter_map(|part| part.split_once('=')).find(|(key, _)| *key == name)?.1;
     Some(percent_decode_str(value).decode_utf8_lossy().into_owned())
 }
 
-/// The body of a request that is no upload.
+/// Reads the whole body of a request that is not an upload.
 pub(super) async fn whole(request: Request<Incoming>) -> Result<Bytes, Refusal> {
     let body = steading_cas::read_whole(request.into_body(), REQUEST_BYTES_MAX);
     let body = tokio::time::timeout(IDLE_MAX, body).await;
@@ -145,7 +146,7 @@ pub(super) fn reply(status: StatusCode, kind: &str, bytes: Bytes) -> Response<Bo
 pub(super) fn answer(status: StatusCode, headers: &[(&str, &str)], body: Body) -> Response<Body> {
     let mut response = Response::builder()
         .status(status)
-        // Without it some clients end.
+        // Some clients abort if this header is missing.
         .header("x-ms-request-id", "0");
     for (name, value) in headers {
         response = response.header(*name, *value);
@@ -153,7 +154,8 @@ pub(super) fn answer(status: StatusCode, headers: &[(&str, &str)], body: Body) -
     response.body(body).unwrap_or_else(|_| Response::new(Body::default()))
 }
 
-/// Takes the body of a request as a block. `length`: where the body itself does not say it.
+/// Writes the request body into `upload` as the block `id`. `length` is used if the request does
+/// not declare the length of its body.
 pub(super) async fn take(
     upload: &Arc<Upload>,
     id: &str,

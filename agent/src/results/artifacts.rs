@@ -21,27 +21,30 @@ use super::answer::{Body, Refusal, json as answer, on_disk, open_upload, whole};
 use super::caches::{AWAY_MAX, Found, local};
 use super::{Job, Results, zipped};
 
-/// What an upload is called besides its name: no cache has such a version.
+/// Prefix of the version string of an artifact upload. It distinguishes artifact uploads from cache
+/// uploads, whose versions never have this prefix.
 const KIND: &str = "artifact ";
 
-/// How clients call an archive. All else is one file, as it is.
+/// MIME type of a zipped artifact. An upload of any other type is stored as a single file.
 const ARCHIVE: &str = "application/zip";
 
-/// A number that names an artifact, of its content too: one that was replaced is another one.
+/// Derives an artifact's numeric ID from its name and content, so a replaced artifact gets a new
+/// ID.
 pub(crate) fn id_of(artifact: &v1::Artifact) -> u32 {
     let hash = blake3::hash(format!("{}\n{}", artifact.name, artifact.root_digest).as_bytes());
     let [a, b, c, d, ..] = *hash.as_bytes();
-    // None is 0, and all are positive for whoever counts with signs.
+    // Keep the ID nonzero, and positive when read as a signed 32-bit integer.
     (u32::from_le_bytes([a, b, c, d]) >> 1).max(1)
 }
 
-/// The artifact of this name that has these files.
+/// Builds the artifact record for a directory tree.
 pub(crate) fn artifact_of(name: &str, taken: &TreeSummary) -> v1::Artifact {
     let TreeSummary { root, files, bytes, .. } = *taken;
     v1::Artifact { name: name.to_owned(), root_digest: root.to_string(), files, bytes }
 }
 
-/// `url`: of a path here, with the job's secret.
+/// Handles a call to `ArtifactService`. `url` turns a path on this server into a URL signed with
+/// the job's secret.
 pub(super) async fn to(
     results: &Results,
     job: &Arc<Job>,
@@ -124,13 +127,14 @@ impl Results {
         found.ok_or_else(|| Refusal::not_found(&format!("artifact `{name}` not found in this run")))
     }
 
-    /// Keeps the newest whole upload of this name. Returns the artifact's id as a key.
+    /// Stores the newest completed upload with this name as an artifact. The `key` of the result is
+    /// the artifact ID.
     async fn keep(&self, job: &Arc<Job>, name: &str) -> Result<Found, Refusal> {
         let number = job.last_upload(|upload| {
             upload.name.0 == name && upload.name.1.starts_with(KIND) && upload.size().is_some()
         });
         let Some(number) = number else {
-            // It asks again, because it did not wait for the answer.
+            // No upload is open, so this may be a retry of a request that has already succeeded.
             let is_it = |_, saved: &(String, String)| saved.0 == name && saved.1.starts_with(KIND);
             if job.saved(is_it).is_none() {
                 return Err(Refusal::invalid(&format!(
@@ -141,7 +145,7 @@ impl Results {
             return Ok(Found { key: id.to_string(), path: String::new() });
         };
         let upload = open_upload(job, number)?;
-        // Nothing else names it yet, so that the store would let it go.
+        // Pin the new blobs. Nothing refers to them yet, so the store could evict them.
         let blobs = job.blobs.keeping();
         let store = local(&blobs)?.clone();
         let content = upload.join(&store).await.map_err(Refusal::unavailable)?;
@@ -198,7 +202,7 @@ impl Results {
         }
     }
 
-    /// The tree without a file.
+    /// Stores an empty tree, which represents a deleted artifact.
     async fn nothing(job: &Job) -> Result<TreeSummary, Refusal> {
         let store = local(&job.blobs)?.clone();
         let saved = on_disk(move || tree::save(&store, &Folder::default())).await?;
@@ -206,19 +210,20 @@ impl Results {
         Ok(saved)
     }
 
-    /// Brings an artifact as an archive.
+    /// Zips an artifact and registers the archive for download.
     async fn fetch(&self, job: &Job, name: &str) -> Result<Found, Refusal> {
         let artifact = self.artifact(job, name).await?;
         let root: Digest = artifact.root_digest.parse().map_err(Refusal::unavailable)?;
         let blobs = job.blobs.keeping();
         let content = self.pack(&blobs, &root).await.map_err(Refusal::unavailable)?;
         let pin = blobs.ensure_local(&[content]).await.map_err(Refusal::unavailable)?;
-        // By its end a client knows an archive.
+        // Clients recognize an archive by its `.zip` suffix.
         let path = format!("blobs/{}.zip", job.note_download(content, pin));
         Ok(Found { key: artifact.name, path })
     }
 
-    /// An archive of the files of this tree, in the local store, where `blobs` keeps it.
+    /// Zips the tree `root` into the local store, where `blobs` pins the archive. Returns the
+    /// archive's digest.
     pub(crate) async fn pack(&self, blobs: &Blobs, root: &Digest) -> anyhow::Result<Digest> {
         let _tree = blobs.fetch_tree(root).await?;
         let store = blobs
@@ -226,7 +231,7 @@ impl Results {
             .cloned()
             .ok_or_else(|| anyhow::anyhow!("this agent has no local blob store"))?;
         let (root, scratch) = (*root, self.0.scratch.clone());
-        // Each takes as much of the disk as it has files.
+        // Build one archive at a time, because each needs as much disk space as its files.
         let _place = self.0.packing.lock().await;
         let pack = move || {
             std::fs::create_dir_all(&scratch)?;

@@ -15,18 +15,19 @@ use super::answer::{Refusal, on_disk, open_upload};
 use super::upload::Upload;
 use super::{Job, Results};
 
-/// How long the coordinator may be away, which outlasts an election. Clients ask again some times,
-/// and a cache is not worth more.
+/// How long calls are retried while the coordinator is unreachable. This outlasts a leader
+/// election. Clients add a few retries of their own, and a cache is not worth a longer wait.
 pub(super) const AWAY_MAX: Duration = Duration::from_secs(10);
 
-/// An entry that is here, to be read.
+/// An entry that is available locally, with the URL path to download it from.
 #[derive(Clone, Debug)]
 pub(super) struct Found {
     pub(super) key: String,
     pub(super) path: String,
 }
 
-/// What the job gets for these keys.
+/// Looks up a cache entry by key, restore keys and version. Identical concurrent requests share one
+/// lookup.
 pub(super) async fn find(
     results: &Results,
     job: &Arc<Job>,
@@ -36,7 +37,7 @@ pub(super) async fn find(
     job.once(what, async move { results.find(&of, keys).await }).await
 }
 
-/// Ends an upload.
+/// Finalizes a cache upload. Identical concurrent requests share one operation.
 pub(super) async fn finish(results: &Results, job: &Arc<Job>, number: u64) -> Result<(), Refusal> {
     let (results, of) = (results.clone(), Arc::clone(job));
     let work = async move { results.finish(&of, number).await.map(|()| None) };
@@ -44,7 +45,7 @@ pub(super) async fn finish(results: &Results, job: &Arc<Job>, number: u64) -> Re
 }
 
 impl Results {
-    /// What the job gets for these keys.
+    /// Looks up a cache entry on the coordinator, and fetches its archive into the local store.
     pub(super) async fn find(
         &self,
         job: &Job,
@@ -64,14 +65,15 @@ impl Results {
                     let path = format!("blobs/{}", job.note_download(digest, pin));
                     return Ok(Some(Found { key: entry.key, path }));
                 }
-                // The coordinator forgets it, so this ends.
+                // Report the missing archive. The coordinator then drops the entry, so the loop
+                // terminates.
                 Err(BlobsError::Missing(_)) => ask.gone_digest = entry.archive_digest,
                 Err(error) => return Err(Refusal::unavailable(error)),
             }
         }
     }
 
-    /// Begins to save, unless the key is taken.
+    /// Starts a cache upload and returns its ID. Fails if the key already exists.
     pub(super) async fn begin(
         &self,
         job: &Job,
@@ -94,7 +96,7 @@ impl Results {
         self.open(job, (key, version)).await
     }
 
-    /// Begins an upload.
+    /// Opens an upload and returns its ID.
     pub(super) async fn open(&self, job: &Job, name: (String, String)) -> Result<u64, Refusal> {
         let (scratch, room) = (self.0.scratch.clone(), job.room.clone());
         let upload = on_disk(move || {
@@ -104,11 +106,12 @@ impl Results {
         Ok(job.note_upload(upload.await?))
     }
 
-    /// Keeps what was uploaded, now that all of it is there. Somebody else may have been faster:
-    /// what they saved stands, and nobody failed. One that could not be kept may be ended again.
+    /// Saves a complete upload as a cache entry. If another job saved the same key first, that
+    /// entry is kept and this call still succeeds. After a failure, the upload stays open so that
+    /// the client can retry.
     pub(super) async fn finish(&self, job: &Job, number: u64) -> Result<(), Refusal> {
         let upload = open_upload(job, number)?;
-        // Nothing else names it yet, so that the store would let it go.
+        // Pin the archive. Nothing refers to it yet, so the store could evict it.
         let blobs = job.blobs.keeping();
         let digest = upload.join(local(&blobs)?).await.map_err(Refusal::unavailable)?;
         blobs.upload(&[digest]).await.map_err(Refusal::unavailable)?;
@@ -136,20 +139,21 @@ impl Results {
             .call_for(AWAY_MAX, ask, async |mut client, ask| client.find_cache(ask).await);
         match in_time(find).await {
             Ok(found) => Ok(found.entry),
-            // An older coordinator: nothing is found.
+            // An older coordinator has no cache API. Treat the lookup as a miss.
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(refused(status)),
         }
     }
 }
 
-/// A job does without a cache sooner than it waits for an object store that hangs.
+/// Applies a timeout to a cache call. Running without the cache is better than waiting for a hung
+/// object store.
 async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Err(Status::deadline_exceeded("the cache request to the coordinator timed out"));
     tokio::time::timeout(3 * AWAY_MAX, call).await.unwrap_or_else(late)
 }
 
-/// Where archives are while they are read and written.
+/// Returns the agent's local blob store, which holds archives during transfers.
 pub(super) fn local(blobs: &Blobs) -> Result<&Store, Refusal> {
     blobs.local().ok_or_else(|| Refusal::unavailable("this agent has no local blob store"))
 }
@@ -157,7 +161,8 @@ pub(super) fn local(blobs: &Blobs) -> Result<&Store, Refusal> {
 fn refused(status: Status) -> Refusal {
     match status.code() {
         Code::InvalidArgument => Refusal::invalid(status.message()),
-        // An older coordinator keeps none. Whoever asks again waits for nothing.
+        // An older coordinator cannot store caches, so report an error that the client will not
+        // retry.
         Code::Unimplemented => Refusal::denied(status.message()),
         _ => Refusal::unavailable(status.message()),
     }

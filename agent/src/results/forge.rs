@@ -1,5 +1,8 @@
-//! Jobs of a forge's CI have their caches here and their artifacts there, and their actions know one address and
-//! one token for both: so the service knows such a job by the forge's token too, and passes artifacts on.
+//! Proxies artifact requests for jobs that belong to a forge's own CI system.
+//!
+//! Such a job keeps its caches on the farm and its artifacts on the forge, but its actions use one
+//! URL and one token for both. The runtime API therefore also accepts the forge's token for the
+//! job, and forwards artifact calls to the forge.
 
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -9,24 +12,29 @@ use steading_proto::forge::{Method, Url, request, send};
 use super::Admission;
 use super::answer::{self, Body, Refusal};
 
-/// What a job's secrets call the token for its forge's artifacts. No workflow can name one so.
+/// Name of the job secret that holds the token for the forge's artifact API. A workflow cannot
+/// define a secret with this name.
 pub(crate) const FORGE_TOKEN: &str = "steading.artifacts";
 
-/// Calls of one job that are passed on at once, and the largest answer, bytes: the job chooses who answers.
+/// Maximum number of concurrently forwarded calls per job. This and the response size are limited
+/// because the job chooses the upstream server.
 pub(super) const CALLS_MAX: usize = 4;
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Where a job's artifacts are.
+/// The forge that stores a job's artifacts.
 #[derive(Clone, Debug)]
 pub(super) struct Forge {
     pub(super) token: blake3::Hash,
-    /// Without a slash at its end.
+    /// Base URL, without a trailing slash.
     server: String,
 }
 
 impl Admission {
-    /// Stands in for the service at `results`, for actions that GitHub's runner gave `token`. Answers what they
-    /// need besides what they have. Both are the job's word, so nothing but an origin is taken of the address.
+    /// Makes this server a proxy for the results service at `results`, for actions that received
+    /// `token` from GitHub's runner. Returns the environment variables to override for those
+    /// actions.
+    ///
+    /// Both arguments come from the job and are untrusted, so only the origin of the URL is used.
     pub(crate) fn stand_in(&self, token: &str, results: &str) -> Vec<(String, String)> {
         let url =
             results.parse::<Url>().ok().filter(|url| ["https", "http"].contains(&url.scheme()));
@@ -35,7 +43,8 @@ impl Admission {
         else {
             return Vec::new();
         };
-        // What an action starts may ask again.
+        // A process started by an action may repeat this call with this server's own URL. Do not
+        // proxy to that.
         if origin != format!("http://{}", self.address) {
             self.pass_on(token, origin);
         }
@@ -45,7 +54,8 @@ impl Admission {
         self.variables().into_iter().filter(|(name, _)| is_of_caches(name)).collect()
     }
 
-    /// Likewise for Forgejo or Gitea at `server`: all that actions need.
+    /// Makes this server a proxy for the artifact API of Forgejo or Gitea at `server`. Returns all
+    /// the environment variables that actions need.
     pub(crate) fn variables_at(&self, token: &str, server: &str) -> Vec<(String, String)> {
         self.pass_on(token, server.to_owned());
         let variable = |(name, value): (String, String)| match name.as_str() {
@@ -62,7 +72,8 @@ impl Admission {
 }
 
 impl Forge {
-    /// Passes a call about artifacts on. Their bytes go straight to the addresses in its answer.
+    /// Forwards an `ArtifactService` call to the forge. The client transfers the artifact data
+    /// directly, using the URLs in the response.
     pub(super) async fn ask(
         &self,
         method: &str,

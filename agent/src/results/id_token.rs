@@ -1,4 +1,5 @@
-//! Identity tokens, for jobs with `id-token: write`. What one says the coordinator decides.
+//! Serves OIDC tokens to jobs with `id-token: write`. The coordinator issues each token and
+//! determines its claims.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,28 +16,32 @@ use crate::mask::Secrets;
 
 pub(super) const PATH: &str = "/id-token";
 
-/// Tokens that one job may ask for. Each is masked, and masks are bounded.
+/// Maximum number of OIDC tokens per job. Each token is masked, and the number of masks is limited.
 const TOKENS_MAX: u64 = 100;
 
-/// The end of a token's signature that is masked, bytes: some 180 bits, without which the rest is of no
-/// use. All spellings of whole signatures would use up a job's masks after some dozens.
+/// Number of bytes masked at the end of a token's signature. The token is useless without these
+/// roughly 180 bits. Masking whole signatures in every encoding would exhaust the job's mask limit
+/// after a few dozen tokens.
 const MASKED_BYTES: usize = 31;
 
-/// A job's right to ask for them.
+/// A job's permission to request OIDC tokens.
 #[derive(Debug)]
 pub(super) struct Asker {
-    /// Of what it asks with. Not the token for caches, which tools hand on to what they build.
+    /// Hash of the bearer token for OIDC requests. It differs from the cache token, which build
+    /// tools pass on to the code that they build.
     token: blake3::Hash,
     masks: Secrets,
     given: AtomicU64,
 }
 
 impl Admission {
-    /// Lets the job ask, once. The variables by which its steps do.
+    /// Enables OIDC token requests for the job, and returns the environment variables that steps
+    /// need for them.
     ///
     /// # Errors
     ///
-    /// No secret can be made, or masked.
+    /// Fails if requests are already enabled, or if the request token cannot be generated or
+    /// masked.
     pub(crate) fn let_ask_for_identity(
         &self,
         masks: &Secrets,
@@ -49,7 +54,7 @@ impl Admission {
             self.job.asker.set(asker).is_ok(),
             "OIDC token requests are already enabled for this job"
         );
-        // With a query: clients append `&audience=`.
+        // The URL needs a query string, because clients append `&audience=`.
         let url = format!("http://{}{PATH}?api-version=2.0", self.address);
         Ok(vec![
             ("ACTIONS_ID_TOKEN_REQUEST_URL".to_owned(), url),

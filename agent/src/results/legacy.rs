@@ -1,4 +1,5 @@
-//! The older protocol of caches: `actions/cache` before 4.2, and what was built with it.
+//! The legacy cache protocol, used by `actions/cache` before 4.2 and by actions built on the same
+//! client.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ struct Finish {
     size: u64,
 }
 
-/// `path`: below `_apis/artifactcache/`.
+/// Handles a legacy cache request. `path` is relative to `_apis/artifactcache/`.
 pub(super) async fn answer(
     results: &Results,
     job: &Arc<Job>,
@@ -66,7 +67,7 @@ pub(super) async fn answer(
     }
 }
 
-/// Where the part begins that is uploaded, and its length.
+/// Parses a `Content-Range` header into the offset and length of the chunk.
 fn place(range: &str) -> Option<(u64, u64)> {
     let (first, last) = range.strip_prefix("bytes ")?.split_once('/')?.0.split_once('-')?;
     let (first, last): (u64, u64) = (first.trim().parse().ok()?, last.trim().parse().ok()?);

@@ -1,9 +1,9 @@
-//! Messages of GitHub's cache service, as protobuf and as JSON. Fields and numbers are those of
-//! the clients that GitHub publishes (`@actions/cache` 6).
+//! Messages of GitHub's cache service, in protobuf and JSON. Field names and numbers match GitHub's
+//! published client (`@actions/cache` 6).
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Derives both encodings.
+/// Defines message structs that support both protobuf and JSON.
 macro_rules! messages {
     ($($(#[$doc:meta])* $name:ident { $($(#[$field:meta])* $member:ident: $type:ty,)* })*) => {$(
         $(#[$doc])*
@@ -62,7 +62,8 @@ messages! {
     }
 }
 
-/// In JSON large numbers are texts; some clients write them as numbers all the same.
+/// Accepts a string or a number. Protobuf's JSON mapping encodes 64-bit integers as strings, but
+/// some clients send numbers.
 fn number<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -1,10 +1,10 @@
-//! What actions of others lean on: the service that GitHub's runner gives them for caches, artifacts
-//! and identity tokens.
+//! The Actions runtime API: the HTTP service through which third-party actions use caches,
+//! artifacts and OIDC tokens, as they do on GitHub's runner.
 //!
-//! One listener for an agent, on loopback, from the first action that may ask for it. Clients keep
-//! nothing of an address but its origin, so a job is known by its token alone; which project and
-//! branch it belongs to its lease says. The token is masked, and worth nothing once the job's last
-//! step has ended.
+//! Each agent has one loopback listener, which starts when the first job needs it. Clients keep
+//! only the origin of the service URL, so a job is identified by its token alone. The job's lease
+//! determines its project and branch. The token is masked in logs and becomes invalid when the
+//! job's last step ends.
 
 mod answer;
 mod artifacts;
@@ -53,64 +53,66 @@ pub(crate) use forge::FORGE_TOKEN;
 use upload::{Room, Upload};
 pub(crate) use zipped::one_file;
 
-/// Connections at once. Clients use eight each.
+/// Maximum number of open connections. Each client uses eight.
 const CONNECTIONS_MAX: usize = 512;
 
-/// How long a request's head may take.
+/// Timeout for reading the headers of a request.
 const HEAD_MAX: Duration = Duration::from_secs(30);
 
-/// What a job may have under way at once; beyond it the oldest goes. An upload is an open file.
+/// Maximum number of open uploads per job, each of which holds a file descriptor. The oldest is
+/// dropped when this limit or `DOWNLOADS_MAX` is exceeded.
 const UPLOADS_MAX: usize = 256;
 const DOWNLOADS_MAX: usize = 1_000;
 
-/// Uploads that a job is known to have saved, so that it may say so again.
+/// Number of completed uploads remembered per job, so that a client can retry its finalize request.
 const SAVED_MAX: usize = 1_000;
 
-/// What a job waits for at once.
+/// Maximum number of operations in progress per job.
 const WORKS_MAX: usize = 1_000;
 
-/// How long a token says that it holds, seconds. It ends with its job.
+/// Lifetime in the runtime token's `exp` claim, in seconds. The token actually expires when its job
+/// ends.
 const TOKEN_S: u64 = 30 * 24 * 3_600;
 
-/// Variables that are others in each job.
+/// Environment variables that hold the service URL. Their values can differ from job to job.
 pub(crate) const ADDRESSES: [&str; 3] =
     ["ACTIONS_RESULTS_URL", "ACTIONS_CACHE_URL", "ACTIONS_RUNTIME_URL"];
 
-/// The agent's service. Clones share it.
+/// The agent's Actions runtime API server. Clones share the same server.
 #[derive(Clone, Debug)]
 pub struct Results(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     agents: Agents,
-    /// For what is not whole yet.
+    /// Directory for partial uploads and temporary archives.
     scratch: PathBuf,
     jobs: Mutex<Vec<Arc<Job>>>,
-    /// One artifact is packed at a time.
+    /// Ensures that only one artifact is zipped at a time.
     packing: tokio::sync::Mutex<()>,
-    /// Its address, and what serves it.
+    /// The listening address and the server task, once started.
     listener: OnceCell<(SocketAddr, JoinSet<()>)>,
 }
 
-/// A job that may ask.
+/// Server state for a job that may call the API.
 #[derive(Debug)]
 struct Job {
     lease: v1::Lease,
-    /// Its project's.
+    /// Blob storage of the job's project.
     blobs: Blobs,
-    /// What it may do with caches.
+    /// Whether the job may read and write caches.
     mode: CacheMode,
-    /// Of its token, and of what makes its addresses secret.
+    /// Hash of the job's runtime token. `secret` authenticates the job's signed blob URLs.
     token: blake3::Hash,
     secret: String,
-    /// Set where it may ask for identity tokens.
+    /// Set if the job may request OIDC tokens.
     asker: OnceLock<id_token::Asker>,
-    /// Set where it is a job of a forge's CI.
+    /// Set if the job belongs to a forge's own CI system, which stores the job's artifacts.
     forge: Mutex<Option<forge::Forge>>,
     passed_on: tokio::sync::Semaphore,
     count: AtomicU64,
     uploads: Mutex<BTreeMap<u64, Arc<Upload>>>,
-    /// What its uploads have on the disk.
+    /// Disk space used by the job's open uploads.
     room: Room,
     downloads: Mutex<BTreeMap<u64, (Digest, Arc<Pin>)>>,
     saved: Mutex<BTreeMap<u64, (String, String)>>,
@@ -119,21 +121,22 @@ struct Job {
 
 type Answer = Result<Option<Found>, Refusal>;
 
-/// What a job waits for, by what it asked.
+/// A job's operations in progress, keyed by request so that a retry can join the original
+/// operation.
 #[derive(Debug, Default)]
 struct Works {
     tasks: JoinSet<()>,
     answers: HashMap<String, Shared<oneshot::Receiver<Answer>>>,
 }
 
-/// A connection, and the token of the job that it is of, once it said so.
+/// An open connection. `token` identifies its job once a request has been authenticated.
 #[derive(Debug)]
 struct Connection {
     task: AbortHandle,
     token: Arc<OnceLock<blake3::Hash>>,
 }
 
-/// The job's right to ask, for as long as this lives.
+/// A job's access to the runtime API. Dropping this value revokes the access.
 #[derive(Debug)]
 pub(crate) struct Admission {
     results: Results,
@@ -143,18 +146,20 @@ pub(crate) struct Admission {
 }
 
 impl Results {
-    /// `scratch`: a folder of the agent's alone, on the disk of its store.
+    /// Creates the server without starting it. `scratch` must be private to the agent and on the
+    /// same file system as the blob store.
     pub fn new(agents: Agents, scratch: PathBuf) -> Self {
         let (jobs, listener) = (Mutex::default(), OnceCell::new());
         let packing = tokio::sync::Mutex::default();
         Self(Arc::new(Inner { agents, scratch, jobs, packing, listener }))
     }
 
-    /// Lets the job of the lease ask. `github`: members of its context.
+    /// Registers the job that holds `lease` and issues its runtime token. `github` looks up a
+    /// member of the job's `github` context.
     ///
     /// # Errors
     ///
-    /// No port can be had.
+    /// Fails if the server cannot bind a port.
     pub(crate) async fn admit(
         &self,
         lease: v1::Lease,
@@ -198,7 +203,7 @@ impl Results {
     async fn listen(&self) -> std::io::Result<(SocketAddr, JoinSet<()>)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        // Weak: the listener is part of it.
+        // Use a weak reference, because the shared state owns the listener task.
         let shared = Arc::downgrade(&self.0);
         let serve = async move {
             let (mut connections, mut open) = (JoinSet::new(), Vec::new());
@@ -242,14 +247,14 @@ impl Results {
         self.0.jobs.lock().iter().find(|job| is_it(job)).cloned()
     }
 
-    /// The job that the token is of.
+    /// Finds the job that owns this runtime token or forge token.
     fn by_token(&self, token: &str) -> Option<Arc<Job>> {
         let hash = blake3::hash(token.as_bytes());
         let by_forge = |job: &Job| job.forge.lock().as_ref().is_some_and(|it| it.token == hash);
         self.job(|job| job.token == hash).or_else(|| self.job(by_forge))
     }
 
-    /// The job that was given this address.
+    /// Finds the job whose signed URLs contain this secret.
     fn by_secret(&self, secret: &str) -> Option<Arc<Job>> {
         let hash = blake3::hash(secret.as_bytes());
         self.job(|job| blake3::hash(job.secret.as_bytes()) == hash)
@@ -257,14 +262,15 @@ impl Results {
 }
 
 impl Admission {
-    /// Of the machine's loopback.
+    /// The server's port on the host's loopback interface.
     pub(crate) fn port(&self) -> u16 {
         self.address.port()
     }
 
-    /// What actions find the service by. Scripts do not get it, as on GitHub.
+    /// Environment variables through which actions locate the API. As on GitHub, `run` steps do not
+    /// receive them.
     pub(crate) fn variables(&self) -> [(String, String); 6] {
-        // With the slash: some clients put it between, others do not.
+        // Keep the trailing slash, because some clients append paths without a separator.
         let origin = format!("http://{}/", self.address);
         let [results, caches, runtime] = ADDRESSES.map(|name| (name, origin.clone()));
         [
@@ -272,16 +278,17 @@ impl Admission {
             caches,
             runtime,
             ("ACTIONS_RUNTIME_TOKEN", self.token.clone()),
-            // Any text means yes.
+            // Clients treat any non-empty value as true.
             ("ACTIONS_CACHE_SERVICE_V2", "True".to_owned()),
-            // Newer clients do not ask in vain.
+            // Lets newer clients skip requests that would be denied.
             ("ACTIONS_CACHE_MODE", self.job.mode.to_string()),
         ]
         .map(|(name, value)| (name.to_owned(), value))
     }
 }
 
-/// Has clients ask the service itself where a proxy is set: some would send it all that they save.
+/// Adds the loopback address to `NO_PROXY` if a proxy is configured. Otherwise some clients would
+/// send their uploads to the proxy.
 pub(crate) fn pass_by_proxies(env: &mut Vec<(String, String)>) {
     if !env.iter().any(|(name, _)| name.to_ascii_lowercase().ends_with("_proxy")) {
         return;
@@ -295,7 +302,7 @@ pub(crate) fn pass_by_proxies(env: &mut Vec<(String, String)>) {
     let upper_first = upper.clone().or(lower.clone());
     for (name, others) in [("NO_PROXY", upper_first), ("no_proxy", lower.or(upper))] {
         let hosts = match others.as_deref() {
-            // Only alone it means everything.
+            // `*` matches all hosts only when it is the entire value.
             Some("*") => "*".to_owned(),
             Some(all) if all.split(',').any(|host| host == "127.0.0.1") => all.to_owned(),
             Some(others) => format!("{others},{}", Ipv4Addr::LOCALHOST),
@@ -313,7 +320,8 @@ impl Drop for Admission {
 }
 
 impl Job {
-    /// Notes it under a new number, in the place of the oldest where there are too many.
+    /// Inserts `what` under a new ID and returns the ID. Evicts the oldest entry if the map already
+    /// has `max` entries.
     fn note<T>(&self, open: &Mutex<BTreeMap<u64, T>>, max: usize, what: T) -> u64 {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
         note(open, max, number, what);
@@ -324,25 +332,27 @@ impl Job {
         self.note(&self.uploads, UPLOADS_MAX, Arc::new(upload))
     }
 
-    /// The number of the newest open upload that fits.
+    /// Returns the ID of the newest open upload that matches the predicate.
     fn last_upload(&self, is_it: impl Fn(&Upload) -> bool) -> Option<u64> {
         self.uploads.lock().iter().rfind(|(_, upload)| is_it(upload)).map(|(number, _)| *number)
     }
 
-    /// The upload is over, and its name stands for what it was.
+    /// Closes an upload and remembers its name as saved.
     fn note_saved(&self, number: u64, upload: &Upload) {
         note(&self.saved, SAVED_MAX, number, upload.name.clone());
         self.uploads.lock().remove(&number);
     }
 
-    /// An upload that was saved, of this number or name.
+    /// Returns the ID of a saved upload whose ID and name match the predicate.
     fn saved(&self, is_it: impl Fn(u64, &(String, String)) -> bool) -> Option<u64> {
         let saved = self.saved.lock();
         saved.iter().find(|(number, name)| is_it(**number, name)).map(|(number, _)| *number)
     }
 
-    /// Does the work that was asked for so, or waits for the same. It goes on when a client gives
-    /// up, as GitHub's does after three minutes: that asks again.
+    /// Runs `work`, or joins the operation already running under the key `what`.
+    ///
+    /// The operation continues if the client disconnects. GitHub's client times out after three
+    /// minutes and then retries.
     async fn once(
         self: &Arc<Self>,
         what: String,
@@ -378,8 +388,8 @@ impl Job {
     }
 }
 
-/// Closes a connection where there are too many: the oldest of the job that has most of them, or
-/// of those that did not say whose they are. So nobody keeps others out.
+/// At the connection limit, closes the oldest connection of the job that has the most.
+/// Unauthenticated connections count as one job. No job can therefore lock out the others.
 fn make_room(open: &mut Vec<Connection>) {
     open.retain(|connection| !connection.task.is_finished());
     if open.len() < CONNECTIONS_MAX {
@@ -403,7 +413,7 @@ fn note<T>(open: &Mutex<BTreeMap<u64, T>>, max: usize, number: u64, what: T) {
     open.insert(number, what);
 }
 
-/// Cannot be guessed.
+/// Generates a random, URL-safe secret.
 fn secret() -> std::io::Result<String> {
     Ok(BASE64_URL_SAFE_NO_PAD.encode(random_bytes::<32>()?))
 }

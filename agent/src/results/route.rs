@@ -1,4 +1,5 @@
-//! Which request it is, and whose. Those for blobs and of the newer protocol of caches are answered here.
+//! Authenticates and routes runtime API requests. Also handles blob transfers and version 2 of the
+//! cache protocol.
 
 use std::io;
 use std::os::unix::fs::FileExt as _;
@@ -29,7 +30,8 @@ use super::{Job, Results, artifacts, id_token, legacy};
 
 const SERVICE: &str = "/twirp/github.actions.results.api.v1.";
 
-/// `caller`: the token of the job that the connection is of, from the first request on.
+/// Handles one request. The first authenticated request stores its job's token hash in `caller`,
+/// which attributes the connection to that job.
 pub(super) async fn to(
     results: Option<Results>,
     caller: &OnceLock<blake3::Hash>,
@@ -101,11 +103,12 @@ async fn route(
             let (asked, kind) = read::<FinishRequest>(request).await?;
             let name = (asked.key, asked.version);
             let size = Some(asked.size_bytes as u64);
-            // Others of the job may save under the same key.
+            // Match on the size too, because the job may have several uploads for the same key.
             let is_it = |upload: &Upload| upload.name == name && upload.size() == size;
             let number = match job.last_upload(is_it) {
                 Some(number) => finish(results, &job, number).await.map(|()| number)?,
-                // It asks again, because it did not wait for the answer.
+                // No upload is open, so this may be a retry of a request that has already
+                // succeeded.
                 None => job.saved(|_, saved| *saved == name).ok_or_else(|| {
                     let message = format!(
                         "no upload for this cache key has the expected size of {} bytes",
@@ -140,7 +143,7 @@ fn unauthenticated() -> Refusal {
     Refusal::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
 }
 
-/// How a client speaks.
+/// The encoding of a Twirp request and its response.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Json,
@@ -170,7 +173,8 @@ async fn read<M: Message + DeserializeOwned + Default>(
     })
 }
 
-/// Takes a blob, or a block of one: the part of Azure's protocol that clients use.
+/// Receives a blob, a block or a block list. Implements the subset of the Azure Blob Storage API
+/// that clients use.
 async fn put(
     job: &Job,
     number: u64,
@@ -197,7 +201,7 @@ async fn put(
     Ok(reply(StatusCode::CREATED, "text/plain", Bytes::new()))
 }
 
-/// The ids of a block list, in order.
+/// Extracts the block IDs from an Azure block list, in order.
 fn block_ids(xml: &str) -> Vec<String> {
     let elements = xml.split('<').filter_map(|element| element.split_once('>'));
     let ids = elements.filter(|(name, _)| ["Latest", "Uncommitted", "Committed"].contains(name));
@@ -263,12 +267,12 @@ async fn get(
     Ok(answer(status, &headers, body))
 }
 
-/// `bytes=A-B` or `bytes=A-`, as the first byte, which may lie behind the end, and the one behind
-/// the last.
+/// Parses `bytes=A-B` or `bytes=A-` into a half-open range. The end is clamped to `size`, but the
+/// start may exceed `size`.
 pub(super) fn range_of(text: &str, size: u64) -> Option<(u64, u64)> {
     let (start, end) = text.trim().strip_prefix("bytes=")?.split_once('-')?;
     let start: u64 = start.parse().ok()?;
     let end = end.parse().map_or(u64::MAX, |last: u64| last.saturating_add(1));
-    // Of nothing everything is asked for.
+    // Treat a range from 0 in an empty blob as a request for the whole blob.
     (start < end && (start, size) != (0, 0)).then_some((start, end.min(size)))
 }

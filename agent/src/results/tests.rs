@@ -1,3 +1,6 @@
+//! Tests of the runtime API: block uploads, request deduplication, connection limits,
+//! authentication and range requests.
+
 use steading_cas::{Store, StoreOptions};
 use steading_model::DigestFunction;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -169,7 +172,7 @@ fn a_range_behind_the_end_is_not_taken_for_the_whole() {
     }
 }
 
-/// A job of a farm that does not answer.
+/// Registers a job with a server whose coordinator is unreachable.
 async fn admitted(dir: &tempfile::TempDir) -> Admission {
     let nobody = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
     let agents = Agents::new(Cluster::single(nobody));

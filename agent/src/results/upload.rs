@@ -1,5 +1,5 @@
-//! What a client uploads: in one piece, or in blocks that come in any order and are put together
-//! as it says in the end.
+//! Buffers an upload on disk. The data arrives either in one request, or as blocks in any order
+//! followed by a list that gives their final order.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -14,17 +14,18 @@ use steading_base::blocking;
 use steading_cas::Store;
 use steading_model::{Digest, DigestFunction};
 
-/// Largest archive, and most that a job uploads at once, bytes: what all entries of a project have
-/// together.
+/// Maximum total size in bytes of a job's open uploads, and therefore of one archive. It equals the
+/// size limit of a project's whole cache.
 const BYTES_MAX: u64 = 10 << 30;
 
-/// What a block counts at least, bytes: its name is in memory.
+/// Minimum number of bytes that a block counts against the quota. This bounds the memory used for
+/// block IDs.
 const BLOCK_BYTES_MIN: u64 = 64 << 10;
 
-/// Read at once when blocks are put together, bytes.
+/// Buffer size for assembling blocks, in bytes.
 const READ_BYTES: u64 = 4 << 20;
 
-/// Bytes of all uploads of a job that are on the disk.
+/// Tracks the disk space in bytes that a job's open uploads use.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Room(Arc<AtomicU64>);
 
@@ -41,12 +42,12 @@ fn too_large() -> io::Error {
     io::Error::new(io::ErrorKind::FileTooLarge, message)
 }
 
-/// Content that is on its way. Dropped, it leaves nothing.
+/// An upload in progress. Dropping it deletes its data.
 #[derive(Debug)]
 pub(super) struct Upload {
-    /// Its key and version.
+    /// The key and version of the entry being uploaded.
     pub(super) name: (String, String),
-    /// Without a name: blocks as they came.
+    /// An anonymous temporary file that holds the blocks in arrival order.
     file: File,
     room: Room,
     blocks: Mutex<Blocks>,
@@ -54,9 +55,10 @@ pub(super) struct Upload {
 
 #[derive(Debug, Default)]
 struct Blocks {
-    /// Where each begins in the file, and its length.
+    /// File offset and length of each received block, by block ID.
     known: HashMap<String, (u64, u64)>,
-    /// Those that it is made of, once the client said so.
+    /// Offset and length of the blocks that form the content, in order. Set when the client commits
+    /// its block list.
     whole: Option<Vec<(u64, u64)>>,
     bytes: u64,
 }
@@ -81,7 +83,7 @@ impl Upload {
         Ok(Self { name, file, room, blocks: Mutex::default() })
     }
 
-    /// Makes room for a block of so many bytes.
+    /// Reserves space for a block of `bytes` bytes.
     pub(super) fn begin(&self, bytes: u64) -> io::Result<Block> {
         let mut blocks = self.blocks.lock();
         let taken = bytes.max(BLOCK_BYTES_MIN);
@@ -91,7 +93,7 @@ impl Upload {
         Ok(Block { at, room: bytes, written: 0 })
     }
 
-    /// Writes the next bytes of the block. Blocks.
+    /// Appends `bytes` to the block. Performs blocking I/O.
     pub(super) fn write(&self, block: &mut Block, bytes: &[u8]) -> io::Result<()> {
         if block.written + bytes.len() as u64 > block.room {
             return Err(io::Error::new(
@@ -104,13 +106,13 @@ impl Upload {
         Ok(())
     }
 
-    /// The block is all there.
+    /// Records the block as complete under `id`.
     pub(super) fn end(&self, block: &Block, id: &str) {
         self.blocks.lock().known.insert(id.to_owned(), (block.at, block.written));
     }
 
-    /// It is made of these blocks, in this order. Not so where one was never sent, or is named
-    /// twice: a small upload could become as large as one likes.
+    /// Sets the content to these blocks, in this order. Returns false if a block is unknown or
+    /// listed twice, since repeats would let a small upload expand without limit.
     pub(super) fn compose(&self, ids: &[String]) -> bool {
         let mut blocks = self.blocks.lock();
         let found: Option<Vec<_>> = ids.iter().map(|id| blocks.known.get(id).copied()).collect();
@@ -121,12 +123,12 @@ impl Upload {
         is_whole
     }
 
-    /// Its bytes, once it is composed.
+    /// Returns the size of the content in bytes, or `None` before the block list is committed.
     pub(super) fn size(&self) -> Option<u64> {
         Some(self.blocks.lock().whole.as_ref()?.iter().map(|(_, length)| length).sum())
     }
 
-    /// Puts it into the store.
+    /// Concatenates the committed blocks into a blob in `store`.
     pub(super) async fn join(self: &Arc<Self>, store: &Store) -> io::Result<Digest> {
         let whole = self.blocks.lock().whole.clone().unwrap_or_default();
         let mut writer = store.writer(DigestFunction::Blake3, None).map_err(io::Error::other)?;
@@ -145,7 +147,8 @@ impl Upload {
         committed.map_err(io::Error::other)
     }
 
-    /// The blocks of a client that says where each belongs, in order; none where there is a gap.
+    /// Returns the block IDs in order, for clients that use byte offsets as IDs. Returns `None` if
+    /// the blocks are not contiguous.
     pub(super) fn in_order(&self) -> Option<Vec<String>> {
         let blocks = self.blocks.lock();
         let mut ids: Vec<(u64, u64, &String)> = Vec::with_capacity(blocks.known.len());

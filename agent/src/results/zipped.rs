@@ -1,4 +1,5 @@
-//! Artifacts as clients of GitHub's have them, archives, and as the farm keeps them, trees.
+//! Converts artifacts between the zip archives that GitHub's clients use and the directory trees
+//! that the farm stores.
 
 use std::fs::File;
 use std::io::{self, Read, Write as _};
@@ -10,20 +11,21 @@ use steading_model::{Digest, DigestFunction};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
-/// Read at once, bytes.
+/// Read buffer size, in bytes.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Most files of an artifact, and their bytes: an archive may say of little that it is much.
+/// Maximum number of files in an artifact. This and the limit on extracted bytes protect against
+/// zip bombs.
 const FILES_MAX: usize = 1_000_000;
 const BYTES_MAX: u64 = 10 << 30;
 
-/// From here on an archive needs the larger of its formats, bytes.
+/// Files of at least this many bytes need the ZIP64 format.
 const LARGE_BYTES: u64 = u32::MAX as u64;
 
-/// Archives tell no rights that anybody keeps.
+/// Mode of every artifact file. Zipped artifacts do not preserve permissions.
 const MODE: u32 = 0o644;
 
-/// Puts the files of an archive into the store.
+/// Extracts a zip archive into the store as a directory tree.
 pub(crate) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary> {
     let mut archive = ZipArchive::new(io::BufReader::new(archive))?;
     anyhow::ensure!(archive.len() <= FILES_MAX, "the archive contains more than {FILES_MAX} files");
@@ -48,14 +50,15 @@ pub(crate) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary
     Ok(tree::save(store, &all)?)
 }
 
-/// Puts one file, as it is, into a tree of its own.
+/// Stores a directory tree that contains only the file `name`.
 pub(crate) fn one_file(store: &Store, name: &str, content: Digest) -> anyhow::Result<TreeSummary> {
     let mut all = Folder::default();
     all.insert(name, Entry::File(FileEntry::with_mode(content, MODE)))?;
     Ok(tree::save(store, &all)?)
 }
 
-/// An archive of all files. `scratch`: a folder on the disk of the store.
+/// Zips the tree `root` and stores the archive. `scratch` is a directory on the same file system as
+/// the store.
 pub(crate) fn pack(store: &Store, root: &Digest, scratch: &Path) -> anyhow::Result<Digest> {
     let all = tree::load(store, root)?;
     let mut files = Vec::new();
@@ -64,7 +67,8 @@ pub(crate) fn pack(store: &Store, root: &Digest, scratch: &Path) -> anyhow::Resu
             files.push((path.to_owned(), file.digest));
         }
     });
-    // Not a stream: who unpacks one wants to know how long its files are.
+    // Write to a seekable file, because streaming unzip tools need the file sizes in the local
+    // headers.
     let mut archive = ZipWriter::new(tempfile::tempfile_in(scratch)?);
     for (path, digest) in files {
         let options = SimpleFileOptions::default()

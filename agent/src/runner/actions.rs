@@ -1,4 +1,4 @@
-//! Actions that others wrote: how they run.
+//! Runs JavaScript, Docker and composite actions, and evaluates their inputs and outputs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,21 +24,22 @@ use crate::native;
 use crate::results::{Admission, FORGE_TOKEN};
 use crate::uses::NotHad;
 
-/// Most steps of a job, those of its actions counted as often as they are asked whether they run.
+/// Maximum number of composite action steps per job. A step counts each time that it is considered,
+/// even if it is skipped.
 const TURNS_MAX: u32 = 20_000;
 
-/// What an action is given.
+/// The evaluated inputs of an action.
 #[derive(Debug)]
 pub(super) struct Inputs {
-    /// By their names in small letters.
+    /// Input values by lowercase name.
     values: BTreeMap<String, String>,
-    /// The `inputs` context: the same, spelt and ordered as they are written.
+    /// The `inputs` context: the same values, with the case and order in which they were written.
     context: Value,
     warnings: Vec<String>,
 }
 
 impl Job<'_> {
-    /// Counts a step that an action leads to, and lets others have their turn.
+    /// Counts one composite action step against the job's limit, and yields to other tasks.
     pub(super) async fn count_turn(&mut self) -> Result<(), String> {
         self.turns += 1;
         tokio::task::yield_now().await;
@@ -51,7 +52,7 @@ impl Job<'_> {
         }
     }
 
-    /// Runs the action of a step.
+    /// Runs the main stage of the action that a step uses.
     pub(super) async fn act(
         &mut self,
         place: &Place,
@@ -95,7 +96,7 @@ impl Job<'_> {
         self.state.evaluate(|state| inputs(state, given, action)).await.map_err(NotHad::config)
     }
 
-    /// Runs one stage of an action: its file in JavaScript, or a program of its image.
+    /// Runs one stage (pre, main or post) of a JavaScript or Docker action.
     pub(super) async fn run_stage(
         &mut self,
         place: &Place,
@@ -114,7 +115,7 @@ impl Job<'_> {
         let mut env: Vec<(String, String)> = values.collect();
         env.extend(self.stages.state_of(place));
         if action.is_native() && host.containers.steps.is_some() {
-            // Small images have a `tar` that can hardly anything.
+            // Use the host's `tar`, because the one in a minimal image lacks required options.
             let path = host.environment.get("PATH").map_or("", String::as_str);
             let tar = host.containers.tool("tar", path).await;
             env.extend(tar.map(|tar| (native::TAR.to_owned(), tar)));
@@ -141,7 +142,8 @@ impl Job<'_> {
         Ok(end)
     }
 
-    /// The script of an action, and what runs it where the steps are.
+    /// Returns the action's script and the interpreter that runs it, as paths valid where the steps
+    /// run.
     async fn script(
         &self,
         action: &Prepared,
@@ -162,8 +164,8 @@ impl Job<'_> {
         Ok(Program::Node { node, file })
     }
 
-    /// What is started of an action's image. What the action says of that comes before what the
-    /// step says.
+    /// Determines the image, entrypoint and arguments of a Docker action. The action's metadata
+    /// takes precedence over the step's inputs.
     async fn image(
         &self,
         given: &Given<'_>,
@@ -187,7 +189,8 @@ impl Job<'_> {
         let of_step = |name: &str| inputs.values.get(name);
         let source = match image.image.strip_prefix("docker://") {
             Some(name) => Source::Name(name.to_owned()),
-            // One that an earlier step has built, say. GitHub's runner builds only what is called a Dockerfile.
+            // Treat the value as an image name, such as one built by an earlier step. GitHub's
+            // runner builds only files that are named like a Dockerfile.
             None if action.repository.is_none()
                 && !image.image.to_lowercase().contains("dockerfile")
                 && !image.image.contains("Containerfile") =>
@@ -210,8 +213,8 @@ impl Job<'_> {
         }))
     }
 
-    /// Where actions find what GitHub's runner offers them. From the first of them on its token is
-    /// masked.
+    /// Returns the environment variables through which actions reach the Actions runtime API. The
+    /// first call registers the job with the API and masks its token.
     pub(super) async fn services(
         &mut self,
         host: &mut Host<'_>,
@@ -242,7 +245,8 @@ impl Job<'_> {
         Ok(self.admission.as_deref().map(variables).unwrap_or_default())
     }
 
-    /// Scripts may ask for identity tokens, too: so the service is there before the first step.
+    /// Enables OIDC token requests if the job may make them. This starts the runtime API before the
+    /// first step, because `run` steps can request tokens too.
     pub(super) async fn offer_identity(&mut self, host: &mut Host<'_>) -> Result<(), String> {
         if self.state.spec.has_identity() {
             self.services(host).await?;
@@ -281,7 +285,8 @@ impl Job<'_> {
             }
             whole.take_over(turn);
             if undecided {
-                // As on GitHub: not even `always()` makes those after it run.
+                // As on GitHub, an invalid `if` skips the remaining steps, even those with
+                // `always()`.
                 break;
             }
         }
@@ -319,7 +324,7 @@ impl Job<'_> {
         Ok(whole)
     }
 
-    /// What the steps of an action begin with.
+    /// Creates the scope in which a composite action's steps run.
     pub(super) fn scope_of(
         &self,
         given: &Given<'_>,
@@ -336,7 +341,7 @@ impl Job<'_> {
         }
         let mut env = outer.env.clone();
         for (name, text) in &given.step.env {
-            // Names may be evaluated, too.
+            // Variable names can be expressions too.
             let names = self.state.entries(name, text, &given.contexts).unwrap_or_default();
             let own = names.into_iter().filter_map(|(name, _)| given.env.get_key_value(&name));
             env.extend(own.map(|(name, value)| (name.clone(), value.clone())));
@@ -356,7 +361,7 @@ impl Job<'_> {
 }
 
 impl StepEnd {
-    /// Adds how a step of the action went.
+    /// Merges the result of one step into the result of its composite action.
     pub(super) fn take_over(&mut self, turn: Turn) {
         let Turn { name, end, breaks, .. } = turn;
         if breaks {
@@ -372,7 +377,8 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
     let StepKind::Uses { with, .. } = &given.step.kind else {
         return Err("the step does not use an action".to_owned());
     };
-    // Here these two mean the action that is called, and not the one that calls it.
+    // In input expressions, `action_repository` and `action_ref` refer to the called action, not to
+    // the caller.
     let mut contexts = given.contexts.clone();
     if let (Some(Value::Object(known)), Some(own)) =
         (given.contexts.get("github"), &action.repository)
@@ -388,7 +394,7 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
     let mut values = BTreeMap::from_iter(small);
     let declared = &action.metadata.inputs;
     let mut warnings = Vec::new();
-    // An image may be told these in any case.
+    // A Docker action accepts `args` and `entrypoint` without declaring them.
     let is_image = matches!(action.metadata.runs, Runs::Docker(..));
     let is_declared = |name: &str| {
         is_image && ["args", "entrypoint"].contains(&name)

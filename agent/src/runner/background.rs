@@ -34,7 +34,7 @@ use super::turn::{Place, Turn, name_of};
 use super::{Before, Host, Job, JobEnd};
 use crate::cached::History;
 
-/// Runs the job's own steps. When this returns, nothing runs in the background.
+/// Runs the job's top-level steps. All background steps have ended when this returns.
 pub(super) async fn run_steps<'a>(job: &mut Job<'a>, host: &mut Host<'a>) {
     let mut background = Background::default();
     for (index, step) in (0..).zip(&job.state.spec.steps) {
@@ -54,19 +54,20 @@ pub(super) async fn run_steps<'a>(job: &mut Job<'a>, host: &mut Host<'a>) {
     host.is_beside = false;
 }
 
-/// Those of a job.
+/// The background steps of one job.
 struct Background<'a> {
     running: FuturesUnordered<Pin<Box<dyn Future<Output = Ended> + Send + 'a>>>,
-    /// By position, what was not waited for yet: how it is ended.
+    /// Cancellation tokens of the steps that the job has not yet waited for, by step index.
     open: BTreeMap<u32, CancellationToken>,
-    /// Those of them that have ended.
+    /// Results of the steps in `pending` that have finished.
     ended: BTreeMap<u32, Ended>,
     turns: Arc<Semaphore>,
-    /// One had failed before its end was wanted, which breaks the job once it is over.
+    /// True if a step had already failed when it was cancelled. The job is marked as failed after
+    /// its last step.
     is_broken: bool,
 }
 
-/// How one went, and what it leaves.
+/// The result of a background step, with the state changes to apply when the job waits for it.
 struct Ended {
     index: u32,
     turn: Turn,
@@ -93,7 +94,7 @@ impl Default for Background<'_> {
 }
 
 impl<'a> Background<'a> {
-    /// Does something while they go on.
+    /// Awaits `work` while continuing to poll the background steps.
     async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         loop {
@@ -104,7 +105,7 @@ impl<'a> Background<'a> {
         }
     }
 
-    /// Starts a step. It sees the job as it is now.
+    /// Starts a background step with a snapshot of the job's current state.
     async fn start(
         &mut self,
         job: &mut Job<'a>,
@@ -112,19 +113,21 @@ impl<'a> Background<'a> {
         host: &mut Host<'a>,
     ) {
         let place = Place { index, path: vec![index as usize] };
-        // One that is skipped, or cannot begin, is so for the next step already.
+        // If the step is skipped or cannot start, record that now so that the next step sees the
+        // outcome.
         let (started_ms, decided) = (job.now_ms(), self.beside(job.decide(step, false)).await);
         if !decided.runs() {
             let turn = Box::pin(job.follow(&place, step, decided, host)).await;
             job.count(step, &turn.end);
             return job.record(index, &step.id, turn, started_ms);
         }
-        // Its own files are others: it is given all anew.
+        // Evaluate the step again in the forked state, because it has its own command files there.
         drop(decided);
         if matches!(step.kind, StepKind::Uses { .. })
             && let Err(why) = self.beside(job.services(host)).await
         {
-            // Who needs them asks again, and is told.
+            // Ignore the error here. An action that needs the service retries and reports the
+            // failure.
             tracing::debug!(
                 why,
                 "cannot start the cache and artifact service for a background step"
@@ -224,7 +227,7 @@ impl<'a> Background<'a> {
         self.running.push(Box::pin(run));
     }
 
-    /// Runs a step that waits for others, or ends one.
+    /// Runs a `wait` or `cancel` step.
     async fn control(&mut self, job: &mut Job<'a>, index: u32, step: &StepSpec) {
         let started_ms = job.now_ms();
         let name = step.name.as_ref().map_or(&step.id, |name| &name.value).clone();
@@ -266,11 +269,11 @@ impl<'a> Background<'a> {
         job.record(index, &step.id, Turn::of(name, end, false), started_ms);
     }
 
-    /// Waits for all that is left: nothing runs beside what comes after the last step.
+    /// Waits for all remaining background steps, so that none runs during the post steps.
     async fn finish(&mut self, job: &mut Job<'a>) {
         let all: Vec<u32> = self.open.keys().copied().collect();
         if job.end.lost {
-            // Nobody comes to those that would have ended them.
+            // The steps that would have cancelled these will never run.
             self.open.values().for_each(CancellationToken::cancel);
         }
         if self.ended.len() < all.len() {
@@ -282,8 +285,11 @@ impl<'a> Background<'a> {
         }
     }
 
-    /// Waits for these, and takes over what they tell. Returns the names of those that failed.
-    /// `ended`: somebody wanted their end, which cuts nothing short.
+    /// Waits for the steps in `wanted` and applies their results to the job. Returns the names of
+    /// the steps that failed.
+    ///
+    /// `ended` is true for a `cancel` step. A failure then does not cause later steps to be
+    /// skipped.
     async fn settle(&mut self, job: &mut Job<'a>, wanted: &[u32], ended: bool) -> Vec<String> {
         while wanted.iter().any(|at| !self.ended.contains_key(at)) {
             let Some(ended) = self.running.next().await else { break };
@@ -318,13 +324,14 @@ impl<'a> Background<'a> {
     }
 }
 
-/// A step whose end the workflow itself wanted went well.
+/// Reports a cancelled step as successful if the workflow itself cancelled the step.
 fn as_kept(conclusion: Conclusion, was_wanted: bool) -> Conclusion {
     if was_wanted && conclusion == Conclusion::Cancelled { Conclusion::Success } else { conclusion }
 }
 
 impl JobState<'_> {
-    /// For a step that runs beside others, and whose effects count later.
+    /// Copies the state for a background step. The copy records the step's effects so that they can
+    /// be applied to the job later.
     pub(super) fn fork(&self) -> Self {
         Self {
             spec: self.spec,
@@ -349,7 +356,7 @@ impl JobState<'_> {
 }
 
 impl Job<'_> {
-    /// The end of a step whose end was wanted before it began.
+    /// The result of a background step that was cancelled before it started.
     fn unbegun(&self, step: &StepSpec) -> Turn {
         let end = StepEnd::new(Conclusion::Cancelled, "cancelled");
         Turn::of(name_of(&self.state, step, None), end, false)

@@ -1,5 +1,5 @@
-//! Steps that declare a cache. What comes back is applied like what a step leaves that
-//! was executed here.
+//! Connects `run` steps that declare a cache to the step cache. A cached result is applied in the
+//! same way as the result of an executed step.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,30 +25,31 @@ use crate::sandbox::Support;
 use crate::tools::JobDoor;
 use crate::workspace::EVENT_FILE;
 
-/// What cached steps need of the agent.
+/// The agent's services and settings that cached steps use.
 #[derive(Clone, Debug)]
 pub struct CacheHost<'a> {
     pub actions: &'a Actions,
-    /// None: whoever misses executes.
+    /// Coordinates jobs that miss on the same key. If `None`, every job that misses executes the
+    /// step.
     pub claims: Option<Claims>,
     pub platform: &'a Arc<Platform>,
-    /// How this program is started again, without the sub-command.
+    /// Command line that starts the agent's binary again, without a subcommand.
     pub program: &'a [String],
-    /// Where sandboxes are made, on the store's file system.
+    /// Directory for sandboxes. It is on the same file system as the blob store.
     pub scratch: PathBuf,
     /// The agent's name.
     pub agent: &'a str,
-    /// Whose results are read and written.
+    /// The cache scopes that the job reads from and writes to.
     pub scopes: Scopes,
-    /// It was said already that steps are not isolated here.
+    /// True once the job has been warned that this agent cannot isolate steps.
     pub isolation_told: bool,
-    /// None: a step ends when its result is kept.
+    /// Uploads results in the background. If `None`, a step ends only after its result is stored.
     pub behind: Option<Arc<Behind>>,
-    /// For build tools.
+    /// The job's cache proxy for build tools.
     pub door: Option<Arc<JobDoor>>,
 }
 
-/// Whether a sandbox has a variable of its own by that name, or none is missed.
+/// Whether the sandbox either sets this variable itself or does not need it.
 fn is_of_any_step(name: &str) -> bool {
     const OWN: [&str; 15] = [
         "CI", "HOME", "HOSTNAME", "LANG", "LOGNAME", "OLDPWD", "PATH", "PWD", "SHELL", "SHLVL",
@@ -57,18 +58,19 @@ fn is_of_any_step(name: &str) -> bool {
     OWN.contains(&name) || NETWORK_ENV.contains(&name) || name.starts_with("RUNNER_")
 }
 
-/// Whether a script says `$NAME` or `${NAME`.
+/// Whether `script` contains `$NAME` or `${NAME` for the variable `name`.
 fn expands(script: &str, name: &str) -> bool {
     let goes_on = |rest: &str| rest.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_');
     let mut words = script.split('$').skip(1).map(|it| it.strip_prefix('{').unwrap_or(it));
     words.any(|it| it.strip_prefix(name).is_some_and(|rest| !goes_on(rest)))
 }
 
-/// Runs a script through the cache, if its step asks for that.
+/// Runs a script through the step cache if its step declares a cache.
 ///
 /// # Errors
 ///
-/// It has to run like one that is not cached; why, if it asked.
+/// An error means that the caller must run the script uncached. It contains the reason if the step
+/// declared a cache.
 pub(super) async fn through_cache(
     mut work: Work<'_, '_, '_>,
     script: &Script,
@@ -102,14 +104,15 @@ async fn run_cached(
     spec: &CacheSpec,
     script: &Script,
 ) -> Result<Executed, CachedError> {
-    // Of the machine a cached step sees these folders only. What else is there tells one from another.
+    // Pass on variables that point into `/opt` or `/usr`, the only host directories that a cached
+    // step sees. Other variables would make the key specific to this machine.
     let tools = host.environment.iter().filter(|(name, value)| {
         let is_shown = ["/opt/", "/usr/"].iter().any(|above| value.starts_with(above));
         *name != "PATH" && is_shown && Path::new(value).is_dir() || steers_builds(name)
     });
     let mut env: BTreeMap<_, _> =
         tools.map(|(name, value)| (name.clone(), value.clone())).collect();
-    // The cache would keep it.
+    // A password in a URL would be stored in the cache.
     let has_password = |it: &str| it.split("://").skip(1).any(|rest| rest.contains('@'));
     if let Some((name, _)) = env.iter().find(|it| steers_builds(it.0) && has_password(it.1)) {
         return Err(CachedError::Unfit(format!(
@@ -117,7 +120,7 @@ async fn run_cached(
              the variable"
         )));
     }
-    // The sandbox has none of its own.
+    // The sandbox does not set `TERM`, so pass on the host's value if the step lists it.
     let terminal = host.environment.iter().filter(|it| it.0 == "TERM" && spec.env.contains(it.0));
     env.extend(terminal.map(|(name, value)| (name.clone(), value.clone())));
     env.extend(given.env.clone());
@@ -138,7 +141,8 @@ async fn run_cached(
     let working_directory = relative(&script.working_directory, &state.workspace.seen().workspace);
     let inputs = (!spec.whole).then(|| format!("[{}]", spec.inputs.join(", ")));
     let mut spec = spec.clone();
-    // What it sets itself it needs, whoever reads it.
+    // Always include the variables in the step's own `env`, even if the script does not mention
+    // them.
     spec.env.extend(given.step.env.iter().map(|(name, _)| name.clone()));
     let mut of_the_run = variables_of_the_run(state, given.step);
     of_the_run.retain(|name| !env.get(name).is_some_and(|it| has_options(it)));
@@ -206,7 +210,7 @@ async fn run_cached(
     })
 }
 
-/// Says what people should know besides the step's own output.
+/// Writes the step cache's notes and warnings to the step's log.
 fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     if let Support::Missing(why) = &ran.isolation
         && !std::mem::replace(&mut host.cache.isolation_told, true)
@@ -238,7 +242,8 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     }
 }
 
-/// Whether it failed without naming a file that it lacks, as `make` does that finds no makefile.
+/// Whether the step failed without naming a file outside its inputs, as `make` does when it finds
+/// no makefile.
 fn is_unexplained(ran: &Ran) -> bool {
     ran.exit.code.is_some_and(|code| code != 0) && ran.undeclared.is_empty()
 }
@@ -258,7 +263,7 @@ fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, SideEffects) {
     (end, ran.effects)
 }
 
-/// The working directory within the workspace, also where it was written absolute.
+/// Converts an absolute working directory inside the workspace to a relative one.
 fn relative<'a>(directory: &'a str, workspace: &Path) -> &'a str {
     match Path::new(directory).strip_prefix(workspace) {
         Ok(inside) => inside.to_str().unwrap_or(directory),

@@ -1,4 +1,5 @@
-//! The time that a job has. It stands still while the job's processes are frozen.
+//! Tracks a job's timeout and its grace period after a cancellation. The clock pauses while the
+//! job's processes are frozen.
 
 use std::time::Duration;
 
@@ -6,44 +7,45 @@ use tokio::time::Instant;
 
 use crate::supervisor::LeaseHandle;
 
-/// How long steps may run on after a cancel unless the job says it, milliseconds: what GitHub
-/// gives.
+/// Default time in milliseconds that steps may keep running after a cancellation. It matches
+/// GitHub's.
 const CANCEL_WINDOW_MS: u64 = 300_000;
 
-/// How often the end is looked for at most while it moves, milliseconds.
+/// Minimum interval in milliseconds between deadline checks. The deadline keeps moving while the
+/// job is frozen.
 const FROZEN_POLL_MS: u64 = 100;
 
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// After a cancel: when the window of `always()` steps is over. As if nothing were frozen
-    /// after `frozen`.
+    /// The timeout deadline or, after a cancellation, the end of the grace period for `always()`
+    /// steps. Time spent frozen since this was set is not included.
     ends_at: Instant,
-    /// For how long the job had been frozen when `ends_at` was set.
+    /// Total time that the job had been frozen when `ends_at` was set.
     frozen: Duration,
     lease: LeaseHandle,
-    /// How long steps may run on after a cancel.
+    /// The grace period: how long steps may keep running after a cancellation.
     window: Duration,
     pub(super) cancelled: bool,
-    /// It was the job's own time that ended it.
+    /// True if the job's timeout caused the cancellation.
     pub(super) timed_out: bool,
 }
 
 impl Clock {
     pub(super) fn new(timeout: Duration, lease: LeaseHandle) -> Self {
-        // Far away, but not so far that adding overflows.
+        // Clamp the timeout so that adding it to an `Instant` cannot overflow.
         let timeout = timeout.min(Duration::from_secs(366 * 86_400));
         let (ends_at, frozen) = (Instant::now() + timeout, lease.frozen());
         let window = Duration::from_millis(CANCEL_WINDOW_MS);
         Self { ends_at, frozen, lease, window, cancelled: false, timed_out: false }
     }
 
-    /// The same with `cancel-timeout-minutes`.
+    /// Overrides the grace period with the job's `cancel-timeout-minutes`, if set.
     pub(super) fn with_window(self, ms: Option<u64>) -> Self {
         let window = ms.map_or(self.window, Duration::from_millis);
         Self { window, ..self }
     }
 
-    /// One that begins now, and stands still with this.
+    /// Starts a new clock that pauses together with this one.
     pub(super) fn another(&self, timeout: Duration) -> Self {
         Self::new(timeout, self.lease.clone())
     }

@@ -1,14 +1,14 @@
-//! Workflow commands: lines of a step's output that speak to the runner,
-//! `::NAME KEY=VALUE,…::DATA` and the older `##[NAME KEY=VALUE;…]DATA`.
+//! Parses workflow commands in a step's output: `::NAME KEY=VALUE,…::DATA` and the older
+//! `##[NAME KEY=VALUE;…]DATA`.
 
-/// Longest line that is looked at as a command, bytes; a longer one is text. Above
+/// Maximum length of a command line, in bytes. A longer line is treated as text. The limit exceeds
 /// the largest output that a job may set.
 const COMMAND_BYTES_MAX: usize = 2 << 20;
 
-/// What ends a line.
+/// Characters that end a line.
 pub(super) const LINE_ENDS: [char; 2] = ['\r', '\n'];
 
-/// Names that are commands. A line with any other name is text.
+/// The recognized command names. A line with any other name is treated as text.
 const NAMES: [&str; 16] = [
     "add-mask",
     "add-matcher",
@@ -28,56 +28,58 @@ const NAMES: [&str; 16] = [
     "internal-set-repo-path",
 ];
 
-/// One command as it was written.
+/// A parsed workflow command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Command {
-    /// In lower case.
+    /// The command name, in lowercase.
     pub(super) name: String,
     pub(super) properties: Vec<(String, String)>,
     pub(super) data: String,
 }
 
 impl Command {
-    /// The command that a line is, whatever stopped before it.
+    /// Parses `line` as a command, regardless of any earlier `stop-commands`.
     pub(super) fn parse(line: &str) -> Option<Self> {
         parse(line.trim_end_matches(LINE_ENDS))
     }
 
-    /// The value of a property, by its name in any case.
+    /// Returns the non-empty value of a property. The name is matched case-insensitively.
     pub(super) fn property(&self, name: &str) -> Option<&str> {
         let found = self.properties.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
     }
 }
 
-/// What a stretch of output is.
+/// A segment of a step's output.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Piece<'a> {
     Text(&'a str),
-    /// A whole line, with what ends it, that looks like a command.
+    /// A complete line that looks like a command, including its line ending.
     Line(&'a str),
-    /// The beginning of one that is too long to be one.
+    /// The start of a line that looks like a command but exceeds the length limit.
     Overlong(&'a str),
 }
 
-/// Parts the bytes of one stream into text and lines that may be commands. Text passes at
-/// once; only what begins like a command waits for its line's end. What is no UTF-8 is
-/// replaced, so that it hides nothing that stands beside it.
+/// Splits one output stream into plain text and lines that may be commands.
+///
+/// Plain text is passed on immediately, and only a possible command is buffered until its line
+/// ends. Invalid UTF-8 is replaced, so that it cannot hide an adjacent command or secret.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
-    /// The beginning of a character.
+    /// The bytes of an incomplete UTF-8 character.
     cut: Vec<u8>,
-    /// A line that may become a command; empty while text passes.
+    /// The buffered start of a possible command. Empty while plain text is being passed on.
     line: String,
-    /// The current line has been found to be text.
+    /// True if the current line is known to be plain text.
     in_text: bool,
-    /// A newline that follows belongs to a command that has been taken out.
+    /// True after a command that ended with a carriage return. A directly following newline is
+    /// dropped with the command.
     after_command: bool,
 }
 
 impl Lines {
-    /// Takes bytes and hands out the pieces that are certain. `is_command` says whether a
-    /// line was one.
+    /// Consumes `bytes` and calls `is_command` for each complete piece. The callback returns true
+    /// if the piece was a command.
     pub(super) fn push(&mut self, bytes: &[u8], mut is_command: impl FnMut(Piece<'_>) -> bool) {
         if self.cut.is_empty()
             && let Ok(text) = std::str::from_utf8(bytes)
@@ -91,7 +93,7 @@ impl Lines {
         while let Some(chunk) = chunks.next() {
             text.push_str(chunk.valid());
             match std::str::from_utf8(chunk.invalid()) {
-                // Nothing but the end of the bytes is in the way of the character.
+                // The character is incomplete rather than invalid, so wait for more bytes.
                 Err(error) if error.error_len().is_none() && chunks.peek().is_none() => {
                     self.cut = chunk.invalid().to_vec();
                 }
@@ -102,7 +104,7 @@ impl Lines {
         self.take(&text, &mut is_command);
     }
 
-    /// Hands out what waits: nothing follows.
+    /// Flushes buffered data at the end of the stream.
     pub(super) fn finish(&mut self, mut is_command: impl FnMut(Piece<'_>) -> bool) {
         if !std::mem::take(&mut self.cut).is_empty() {
             self.take(char::REPLACEMENT_CHARACTER.encode_utf8(&mut [0; 4]), &mut is_command);
@@ -125,7 +127,7 @@ impl Lines {
             }
             let (part, after) = rest.split_at(line_end(rest));
             rest = after;
-            // Nearly all lines: these need no copy.
+            // Fast path: most lines are plain text and need no copy.
             if self.line.is_empty() && !part.contains('#') && !may_be_command(part) {
                 is_command(Piece::Text(part));
                 self.in_text = !part.ends_with(LINE_ENDS);
@@ -142,7 +144,7 @@ impl Lines {
             }
             let possible = !self.in_text && may_be_command(&self.line);
             if !possible {
-                // What may begin an old command waits.
+                // Hold back trailing `#` characters, which may start an old-style command.
                 let hashes = self.line.bytes().rev().take(2).take_while(|byte| *byte == b'#');
                 let text: String = self.line.drain(..self.line.len() - hashes.count()).collect();
                 if !text.is_empty() {
@@ -165,20 +167,20 @@ impl Lines {
     }
 }
 
-/// Understands the lines of a step, whichever stream they come from.
+/// Recognizes commands in both output streams of a step, honouring `stop-commands`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Commands {
-    /// Resumes after `::stop-commands::`.
+    /// The token that resumes command processing after `::stop-commands::`.
     stop_token: Option<String>,
 }
 
 impl Commands {
-    /// Until `::TOKEN::`, everything is text.
+    /// Treats all lines as text until `::TOKEN::` appears.
     pub(super) fn stop(&mut self, token: String) {
         self.stop_token = Some(token);
     }
 
-    /// The command that a line is.
+    /// Parses `line` as a command. Returns `None` for plain text and while commands are stopped.
     pub(super) fn read(&mut self, line: &str) -> Option<Command> {
         let line = line.trim_end_matches(LINE_ENDS);
         let Some(token) = &self.stop_token else {
@@ -193,13 +195,13 @@ impl Commands {
     }
 }
 
-/// Whether `name` is one that [`Commands`] takes for a command.
+/// Whether `name` is the name of a workflow command.
 pub(super) fn is_command_name(name: &str) -> bool {
     NAMES.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Where the first line ends, after what ends it. A carriage return does, too: whoever
-/// redraws a line writes a command after it.
+/// Returns the offset just past the first line ending. A lone carriage return also ends a line,
+/// because a command can follow a redrawn progress line.
 fn line_end(text: &str) -> usize {
     match text.bytes().position(|byte| matches!(byte, b'\r' | b'\n')) {
         Some(at) if text[at..].starts_with("\r\n") => at + 2,
@@ -213,8 +215,9 @@ fn may_be_command(line: &str) -> bool {
     matches!(text.as_bytes(), b"" | b":" | b"#" | b"##" | [b':', b':', ..] | [b'#', b'#', b'[', ..])
 }
 
-/// Where a command of the old form stands behind text: GitHub's runner finds it anywhere.
-/// `in_text`: of which some has passed already.
+/// Returns the offset of an old-style `##[` command that follows other text. GitHub's runner
+/// accepts such a command anywhere in a line. `in_text` is true if part of the line has already
+/// been passed on.
 fn old_command(line: &str, in_text: bool) -> Option<usize> {
     let at = line.find("##[")?;
     let before = line[..at].trim_start();
@@ -252,7 +255,7 @@ fn command(
     Some(Command { name: name.to_ascii_lowercase(), properties, data })
 }
 
-/// Undoes the escapes; `%25` last, or an escaped escape would be undone twice.
+/// Decodes percent escapes. `%25` is decoded last, so that no escape is decoded twice.
 fn unescape(value: &str, more: &[(&str, &str)]) -> String {
     let mut value = value.replace("%0D", "\r").replace("%0A", "\n");
     for (escaped, plain) in more {
@@ -326,7 +329,7 @@ mod tests {
         assert_eq!(passed, "progress 10%");
     }
 
-    /// However the bytes are cut, the same pieces come out.
+    /// Asserts that `input` produces `want` for every chunk size.
     fn check(input: impl AsRef<[u8]>, want: &str) {
         let input = input.as_ref();
         for size in 1..=input.len() {

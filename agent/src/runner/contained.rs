@@ -1,4 +1,4 @@
-//! What a job says of its containers, evaluated.
+//! Evaluates the expressions in a job's `container` and `services` settings.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use crate::mask::Secrets;
 use crate::uses::NotHad;
 use crate::workspace::Workspace;
 
-/// Evaluates what containers the job wants before its first step.
+/// Evaluates the job's container and service settings, before its first step.
 ///
 /// # Errors
 ///
-/// An expression that has no value.
+/// Fails if an expression cannot be evaluated.
 pub(crate) async fn wanted_containers(
     spec: &JobSpec,
     secrets: &BTreeMap<String, String>,
@@ -49,7 +49,7 @@ fn evaluated(
     contexts: &Contexts,
 ) -> Result<Wanted, TextError> {
     let text = |text: &Text| state.text(text, contexts);
-    // One expression may give several, or none.
+    // An expression may evaluate to a list of any length.
     let all = |given: &[Text]| -> Result<Vec<String>, TextError> {
         let mut all = Vec::new();
         for one in given {
@@ -70,7 +70,7 @@ fn evaluated(
         Some((name, password)) => Some((text(name)?, text(password)?)),
         None => None,
     };
-    // As GitHub's runner gives it to its own registry.
+    // Like GitHub's runner, use the job's token to log in to ghcr.io.
     let token = state.github_member("actor").zip(state.github_member("token"));
     Ok(Wanted {
         image: spec.image.clone(),

@@ -7,10 +7,11 @@ use steading_pipeline::job::StepKind;
 use super::given::{Work, environment};
 use crate::tools::own_server;
 
-/// Opens it, if the step looks as if it had use for it. Where that fails, tools do without. Not for a step that
-/// goes through the cache, which is told of no door.
+/// Starts the cache proxy if the step appears to use a build tool that supports it. If the proxy
+/// fails to start, tools run without a remote cache. Steps that run through the step cache never
+/// use the proxy.
 pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_, '_, '_>) {
-    // The way out of a container would end with this step.
+    // In a job container, port forwarding set up by a concurrent step would end with that step.
     let is_passing = host.is_beside && host.containers.steps.is_some();
     let Some(door) = host.cache.door.clone().filter(|_| !is_passing) else { return };
     let own = match &given.step.kind {
@@ -19,7 +20,7 @@ pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_,
         StepKind::Wait { .. } | StepKind::Cancel { .. } => return,
     };
     let (said, workspace) = (given.env.values().map(String::as_str), state.workspace);
-    // These ask the server that is there.
+    // These sccache commands only talk to a running server, so they do not need the proxy.
     let own = ["--show-", "-s", "--stop-"]
         .iter()
         .fold(own.to_owned(), |own, it| own.replace(&format!("sccache {it}"), ""));
@@ -35,7 +36,8 @@ pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_,
         }
     };
     match Box::pin(door.open(prepare)).await {
-        // One that an earlier step has started knows of no door.
+        // Use a new sccache server, because one started by an earlier step is not configured for
+        // the proxy.
         Ok(_) => own_server(&mut host.environment, &workspace.seen().temp),
         Err(error) => output.line(&format!(
             "[steading] cannot start the cache proxy, so build tools run without a remote cache: \
@@ -44,10 +46,10 @@ pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_,
     }
 }
 
-/// Makes the cache read-only if the step's environment or `script` holds the forge token.
+/// Makes the cache proxy read-only if the step's environment or `script` contains the forge token.
 pub(super) fn stop_writes_for_token(work: &Work<'_, '_, '_>, script: &str) {
     let Some(door) = &work.host.cache.door else { return };
-    // The environment is built only if the job has a token.
+    // Build the environment lazily, because it is needed only if the job has a token.
     let values = std::iter::once_with(|| environment(work)).flatten().map(|(_, value)| value);
     door.stop_writes_for(values.chain([script.to_owned()]));
 }

@@ -1,5 +1,5 @@
-//! What a step leaves for its job through files. Executed or replayed from the
-//! cache, it is applied here and nowhere else.
+//! Manages a step's command files, such as `GITHUB_ENV` and `GITHUB_OUTPUT`, and converts their
+//! contents into effects on the job. Executed steps and cache hits both go through this module.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,8 @@ use super::files::{parse_entries, prepend_path};
 use crate::cached::SideEffects;
 use crate::workspace::Workspace;
 
-/// Variable, name in the `github` context and name of the file.
+/// For each command file: its environment variable, its member of the `github` context, and its
+/// file name.
 pub(super) const FILES: [(&str, &str, &str); 5] = [
     ("GITHUB_ENV", "env", "set_env"),
     ("GITHUB_OUTPUT", "output", "set_output"),
@@ -19,20 +20,23 @@ pub(super) const FILES: [(&str, &str, &str); 5] = [
     ("GITHUB_STEP_SUMMARY", "step_summary", "step_summary"),
 ];
 
-/// Makes the empty files.
+/// Creates the empty command files for a step.
 pub(super) fn prepare_files(workspace: &Workspace) -> io::Result<()> {
     workspace.begin_step(FILES.iter().map(|(_, _, file)| *file))
 }
 
-/// Takes what the step left in them. A summary stays, beside a copy without secrets, as under GitHub's runner:
-/// actions gather those of their job so. `is_last`: the job has no process any more.
+/// Reads and removes a step's command files.
+///
+/// As on GitHub's runner, a summary file is kept along with a masked copy, because some actions
+/// collect the job's summaries from these files. `is_last` is true if the job has no processes
+/// left, in which case empty files can be reused.
 pub(super) fn collect_files(
     workspace: &Workspace,
     is_last: bool,
     mask: impl Fn(&str) -> String,
 ) -> io::Result<SideEffects> {
     let files = || FILES.iter().map(|(_, _, file)| *file);
-    // The next step has others, also where these are broken.
+    // Remove the files on error too, so that the next step gets fresh ones.
     let take = |name: &str| {
         workspace
             .take_shared(&workspace.step_file(name))
@@ -48,7 +52,8 @@ pub(super) fn collect_files(
     let stays = (1..=SUMMARY_BYTES_MAX).contains(&written.summary.len());
     if stays {
         let copy = format!("{}-scrubbed", workspace.step_file("step_summary"));
-        // On a full disk the summary itself counts all the same.
+        // Ignore a failure to write the copy, such as a full disk. The summary itself is still
+        // used.
         let _ = workspace.put_shared(&copy, mask(&text(&written.summary)).as_bytes(), true);
     }
     let SideEffects { env, output, path, state, summary } = &written;
@@ -63,24 +68,24 @@ pub(super) fn collect_files(
     Ok(written)
 }
 
-/// What the files say, understood.
+/// The parsed contents of a step's command files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Effects {
     pub(super) env: Vec<(String, String)>,
     pub(super) output: Vec<(String, String)>,
     path: String,
-    /// For later stages of the same step.
+    /// State saved for later stages of the same action.
     pub(super) state: Vec<(String, String)>,
     pub(super) summary: String,
-    /// What could not be understood. Each fails the step; what stands before it and the other files
-    /// count.
+    /// Parse errors, each of which fails the step. Entries before the error and in other files
+    /// still apply.
     pub(super) errors: Vec<String>,
-    /// What does not count, though the step goes well, as on GitHub.
+    /// Messages about content that was ignored. As on GitHub, these do not fail the step.
     pub(super) ignored: Vec<String>,
 }
 
-/// What comes before PATH for a step with this `env`: what GITHUB_PATH got, then the home's folders for programs, unless
-/// the workflow has a PATH of its own.
+/// Returns the directories to prepend to a step's PATH: the `GITHUB_PATH` entries, then the home
+/// directory's binary directories. The latter are omitted if `env` sets PATH.
 pub(super) fn path_before(
     path: &[String],
     workspace: &Workspace,
@@ -103,7 +108,7 @@ impl Effects {
                 .push("`NODE_OPTIONS` cannot be set through GITHUB_ENV and was ignored".into());
         }
         effects.env.retain(|variable| !is_barred(variable));
-        // No process can be given more of it.
+        // Truncate at the first NUL byte, which an environment variable cannot contain.
         effects.env.iter_mut().for_each(|(_, it)| it.truncate(it.find('\0').unwrap_or(it.len())));
         if written.summary.len() > SUMMARY_BYTES_MAX {
             effects.ignored.push(format!(
@@ -117,7 +122,8 @@ impl Effects {
         effects
     }
 
-    /// Adds what the step's output set, before what its files did.
+    /// Adds the values from the deprecated `set-env` and `add-path` commands. They apply before the
+    /// values from the command files.
     pub(super) fn add_unsecure(&mut self, env: Vec<(String, String)>, path: Vec<String>) {
         self.env.splice(..0, env.into_iter().filter(|variable| !is_barred(variable)));
         if !path.is_empty() {
@@ -125,7 +131,7 @@ impl Effects {
         }
     }
 
-    /// Puts GITHUB_PATH's entries in front of `path`.
+    /// Prepends the `GITHUB_PATH` entries to `path`.
     pub(super) fn prepend_to(&self, path: &mut Vec<String>) {
         prepend_path(path, &self.path);
     }
@@ -137,12 +143,14 @@ impl Effects {
     }
 }
 
-/// It would let a step run code inside every later program that uses node.
+/// Whether a step may not export this variable. `NODE_OPTIONS` would let the step inject code into
+/// every later Node.js process.
 fn is_barred((name, _): &(String, String)) -> bool {
     name.eq_ignore_ascii_case("NODE_OPTIONS")
 }
 
-/// What a text takes in a document, bytes: a coordinator reads none above its bound.
+/// Returns the size in bytes of `text` when escaped as a JSON string. Coordinators reject documents
+/// above a size limit.
 pub(super) fn written(text: &str) -> usize {
     let bytes = text.bytes().map(|byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,

@@ -1,4 +1,4 @@
-//! How a step and a job ended, and what the end of a process means.
+//! Result types for steps and jobs, and the conversion of a process exit into a step result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use super::output::Said;
 use crate::cached::SideEffects;
 use crate::process::Exit;
 
-/// How one step ended.
+/// The result of one step.
 #[derive(Debug)]
 pub(super) struct StepEnd {
-    /// Before `continue-on-error`.
+    /// The result before applying `continue-on-error`.
     pub(super) outcome: Conclusion,
-    /// As they were written: the last one of a name counts.
+    /// Outputs in the order they were written. The last value for a name wins.
     pub(super) outputs: Vec<(String, String)>,
     pub(super) exit: Option<Exit>,
-    /// As [`StepResult::failed_at`].
+    /// See [`StepResult::failed_at`].
     pub(super) failed_at: Option<u64>,
-    /// It has failed by its own fault, before a stop or a notice.
+    /// True if the step failed through its own fault, before any stop signal or shutdown notice.
     pub(super) stands: bool,
-    /// One line for people; empty where nothing is to be said.
+    /// One-line explanation for users. May be empty.
     pub(super) message: String,
     /// The step's own process failed with an exit code, and `message` reports only that code.
     pub(super) is_plain_exit: bool,
@@ -37,18 +37,18 @@ pub(super) struct StepEnd {
     pub(super) undeclared: Vec<String>,
     pub(super) said: Said,
     pub(super) summary: String,
-    /// What it keeps for its own later stages.
+    /// State that the action saved for its later stages.
     pub(super) state: Vec<(String, String)>,
-    /// The supervisor is gone: the job cannot go on.
+    /// True if the supervisor was lost, so the job cannot continue.
     pub(super) lost: bool,
 }
 
-/// What executing gives: the end so far and the files that the step left, or an end
-/// of which nothing is left.
+/// The result of executing a step. `Ok` includes the contents of the step's command files, and
+/// `Err` is a failure without any.
 pub(super) type Executed = Result<(StepEnd, SideEffects), StepEnd>;
 
 impl StepEnd {
-    /// With these words, if it went well.
+    /// Sets the message to `words` if the step succeeded.
     pub(super) fn or_saying(mut self, words: Option<String>) -> Self {
         if let Some(words) = words.filter(|_| self.outcome == Conclusion::Success) {
             self.message = words;
@@ -56,7 +56,7 @@ impl StepEnd {
         self
     }
 
-    /// An end without a process.
+    /// Creates a result that has no process exit status.
     pub(super) fn new(outcome: Conclusion, message: impl Into<String>) -> Self {
         Self {
             outcome,
@@ -86,7 +86,7 @@ impl StepEnd {
         Self::new(Conclusion::Skipped, "")
     }
 
-    /// By the step's own fault.
+    /// A failure caused by the step itself.
     pub(super) fn failure(message: impl Into<String>) -> Self {
         Self::new(Conclusion::Failure, message)
     }
@@ -95,7 +95,7 @@ impl StepEnd {
         Self { class: Some(class), ..Self::failure(message) }
     }
 
-    /// Its supervisor is of no more use.
+    /// A failure that leaves the job's supervisor unusable.
     pub(super) fn lost(why: impl ToString) -> Self {
         Self { lost: true, ..Self::failed(FailureClass::AgentLost, why.to_string()) }
     }
@@ -114,22 +114,22 @@ impl StepEnd {
     }
 }
 
-/// How a job's attempt ended here.
+/// The result of one job attempt on this agent.
 #[derive(Debug)]
 pub struct JobEnd {
     pub result: JobResult,
     pub conclusion: Conclusion,
     pub class: Option<FailureClass>,
     pub counts: StepCounts,
-    /// One line for people.
+    /// One-line explanation for users.
     pub message: String,
-    /// The supervisor is of no more use.
+    /// True if the job's supervisor is no longer usable.
     pub lost: bool,
-    /// Its conclusion stood before [`super::Signals::stop`] came, if that did: all had run, or a step had failed, or its
-    /// time was over.
+    /// True if the conclusion was final before any [`super::Signals::stop`]: all steps had run, a
+    /// step had failed, or the job had timed out.
     pub is_settled: bool,
-    /// What the steps of a job that failed had in their environment, but for secrets. Of PATH only
-    /// what steps added.
+    /// For a failed job, the environment of its steps, without secrets. PATH contains only the
+    /// entries that steps added.
     pub variables: BTreeMap<String, String>,
 }
 
@@ -151,12 +151,13 @@ impl JobEnd {
         Self { class: Some(class), message, conclusion: Conclusion::Failure, ..Self::empty() }
     }
 
-    /// The agent's fault, after which the supervisor is of no more use.
+    /// An infrastructure failure that leaves the supervisor unusable.
     pub(crate) fn lost(message: String) -> Self {
         Self { lost: true, ..Self::failed(FailureClass::AgentLost, message) }
     }
 
-    /// What a job's result has of a step, or a stage, that ends so now.
+    /// Builds the result entry for a step that was still running when the job ended with this
+    /// result.
     pub(crate) fn of_step(&self, running: &v1::StepProgress) -> StepResult {
         StepResult {
             name: running.name.clone(),
@@ -170,10 +171,12 @@ impl JobEnd {
         }
     }
 
-    /// Whether a job of so many steps ended by itself: what was cut short is no result.
+    /// Whether all `steps` top-level steps finished without being interrupted. An interrupted job
+    /// has no valid result.
     pub(crate) fn is_whole(&self, steps: usize) -> bool {
         let own = || self.result.steps.iter().filter(|step| step.index < STAGES_FROM);
-        // What a later step ended was to end.
+        // A background step that a later step cancelled has a successful conclusion, and does not
+        // count as interrupted.
         let is_cut = |step: &StepResult| {
             [&step.outcome, &step.conclusion].iter().all(|it| *it == Conclusion::Cancelled.as_str())
         };
@@ -181,7 +184,7 @@ impl JobEnd {
     }
 }
 
-/// How an attempt ends whose steps ended so.
+/// Maps the final status of a job's steps to its conclusion and failure class.
 pub(super) fn conclusion_of(status: Status) -> (Conclusion, Option<FailureClass>) {
     match status {
         Status::Success => (Conclusion::Success, None),
@@ -190,7 +193,8 @@ pub(super) fn conclusion_of(status: Status) -> (Conclusion, Option<FailureClass>
     }
 }
 
-/// For people: a step of an action has what is left of a round number.
+/// Converts a timeout to minutes for display. It is rounded to three decimals, because a nested
+/// step gets the remainder of its parent's timeout.
 pub(super) fn minutes(timeout: Option<Duration>) -> f64 {
     timeout.map_or(0.0, |timeout| (timeout.as_secs_f64() / 0.06).round() / 1_000.0)
 }
@@ -202,7 +206,7 @@ pub(super) fn job_timed_out(timeout_ms: u64) -> String {
     format!("job timed out after {duration} (`timeout-minutes: {minutes}`)")
 }
 
-/// What the end of a step's process means.
+/// Converts a process exit into a step result.
 pub(super) fn end_of(exit: Exit, timeout: Option<Duration>) -> StepEnd {
     let mut end = if exit.succeeded() {
         StepEnd::success()
@@ -265,7 +269,7 @@ mod tests {
 
     #[test]
     fn a_job_whose_last_step_was_stopped_has_no_result() {
-        // Outcomes of its steps, of three.
+        // Each case lists the recorded outcomes of a job with three steps.
         for (outcomes, whole) in [
             (&["success", "skipped", "success"][..], true),
             (&["success", "success", "cancelled"], false),

@@ -1,7 +1,6 @@
-//! The files that a step writes for its job: GITHUB_ENV, GITHUB_OUTPUT,
-//! GITHUB_STATE, GITHUB_PATH.
+//! Parses the command files `GITHUB_ENV`, `GITHUB_OUTPUT`, `GITHUB_STATE` and `GITHUB_PATH`.
 
-/// Why a file of a step cannot be read. The step fails with it.
+/// A syntax error in a command file. The error fails the step.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FileError {
     #[error("invalid format `{0}`: expected NAME=VALUE or NAME<<DELIMITER")]
@@ -14,8 +13,8 @@ pub(super) enum FileError {
     Delimiter(String),
 }
 
-/// Reads `NAME=VALUE` and `NAME<<DELIMITER` entries, in order. The later of two
-/// entries of one name counts. Where a line is neither, what stands before it counts all the same.
+/// Parses `NAME=VALUE` and `NAME<<DELIMITER` entries in order, so that later entries can override
+/// earlier ones. On a syntax error, returns the preceding entries along with the error.
 pub(super) fn parse_entries(text: &str) -> (Vec<(String, String)>, Option<FileError>) {
     let mut entries = Vec::new();
     let error = add_entries(text, &mut entries).err();
@@ -32,7 +31,7 @@ fn add_entries(text: &str, entries: &mut Vec<(String, String)>) -> Result<(), Fi
         let equals = line.text.find('=');
         let heredoc = line.text.find("<<");
         let entry = match (equals, heredoc) {
-            // Whichever comes first decides.
+            // The separator that appears first determines the syntax.
             (Some(equals), heredoc) if heredoc.is_none_or(|heredoc| equals < heredoc) => {
                 let (name, value) = (&line.text[..equals], &line.text[equals + 1..]);
                 if name.is_empty() {
@@ -54,8 +53,8 @@ fn add_entries(text: &str, entries: &mut Vec<(String, String)>) -> Result<(), Fi
     Ok(())
 }
 
-/// Reads GITHUB_PATH's lines and puts them in front of `path`: the last line comes
-/// first, and an entry that is there already moves.
+/// Prepends each line of a `GITHUB_PATH` file to `path`, so the last line ends up first. An
+/// existing entry moves to the front.
 pub(super) fn prepend_path(path: &mut Vec<String>, text: &str) {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     for line in text.lines().filter(|line| !line.is_empty()) {
@@ -66,7 +65,7 @@ pub(super) fn prepend_path(path: &mut Vec<String>, text: &str) {
 
 struct Line<'a> {
     text: &'a str,
-    /// It ends in a newline, not at the end of the file.
+    /// True if the line ends with a newline.
     whole: bool,
 }
 
@@ -76,7 +75,7 @@ struct Lines<'a> {
 }
 
 impl<'a> Lines<'a> {
-    /// The next line without its newline. A carriage return stays part of it.
+    /// Returns the next line without its newline. A carriage return is kept.
     fn next(&mut self) -> Option<Line<'a>> {
         let rest = &self.text[self.at..];
         if rest.is_empty() {
@@ -94,7 +93,8 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// All lines before the one that is `delimiter`, without their last newline.
+    /// Consumes lines up to and including the `delimiter` line. Returns the lines before it,
+    /// without the final newline.
     fn until(&mut self, delimiter: &str) -> Result<String, FileError> {
         let missing = || FileError::Delimiter(delimiter.to_owned());
         let start = self.at;

@@ -1,4 +1,5 @@
-//! What a step is given: its script or its action's program, and the environment of that.
+//! The inputs for executing one step: its evaluated settings, its script or action program, and its
+//! process environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use super::shell::Shell;
 use super::state::{JobState, path_text};
 use crate::results;
 
-/// A step at work, and what it works with.
+/// Everything that is needed while one step executes.
 pub(super) struct Work<'w, 's, 'h> {
     pub(super) state: &'w mut JobState<'s>,
     pub(super) host: &'w mut Host<'h>,
@@ -24,39 +25,40 @@ pub(super) struct Work<'w, 's, 'h> {
     pub(super) cancel: &'w CancellationToken,
 }
 
-/// What a step is executed with, evaluated.
+/// A step with its environment, contexts and timeout evaluated.
 #[derive(Debug)]
 pub(super) struct Given<'a> {
     pub(super) step: &'a StepSpec,
-    /// The job's environment with the step's own over it.
+    /// The job's environment, overridden by the step's own `env`.
     pub(super) env: BTreeMap<String, String>,
     pub(super) contexts: Contexts,
     pub(super) timeout: Option<Duration>,
 }
 
-/// What a `run:` comes to.
+/// An evaluated `run` script, with its shell and working directory.
 #[derive(Debug)]
 pub(super) struct Script {
     pub(super) text: String,
     pub(super) shell: Shell,
-    /// Relative to the workspace where it was not written absolute; may be empty.
+    /// Either absolute or relative to the workspace. May be empty.
     pub(super) working_directory: String,
 }
 
-/// One stage of an action that is a program.
+/// The invocation of one stage of a JavaScript or Docker action.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) program: Program,
-    /// Inputs and state, and what tells the action who it is.
+    /// Variables for the action's inputs, saved state, repository and ref.
     pub(super) env: Vec<(String, String)>,
-    /// What differs from job to job, whatever the step does: where the services for actions are.
+    /// Variables for reaching the Actions runtime API. They are kept separate because they differ
+    /// in every job.
     pub(super) services: Vec<(String, String)>,
 }
 
-/// What an action starts.
+/// The program that implements an action.
 #[derive(Debug)]
 pub(super) enum Program {
-    /// Both as the step calls them.
+    /// A script and its interpreter. Both paths are as seen by the step.
     Node {
         node: String,
         file: String,
@@ -64,29 +66,29 @@ pub(super) enum Program {
     Image(Image),
 }
 
-/// What is started of an image.
+/// The container settings of a Docker action.
 #[derive(Debug)]
 pub(super) struct Image {
     pub(super) source: Source,
-    /// Empty: what the image says.
+    /// Empty to use the image's own entrypoint.
     pub(super) entrypoint: String,
     pub(super) arguments: Vec<String>,
-    /// What the step does not set.
+    /// Variables from the action's metadata. The step's `env` overrides them.
     pub(super) env: BTreeMap<String, String>,
-    /// Of this machine's loopback, for its caches.
+    /// Host loopback port of the runtime API, which is forwarded into the container.
     pub(super) port: Option<u16>,
 }
 
-/// Where an image comes from.
+/// The source of a Docker action's image.
 #[derive(Debug)]
 pub(super) enum Source {
     Name(String),
-    /// The file that it is built by, as steps call it.
+    /// The Dockerfile to build, as seen by steps.
     File(PathBuf),
 }
 
 impl<'s, 'h> Work<'_, 's, 'h> {
-    /// The same, for a part of it.
+    /// Reborrows the context so that it can be passed to a helper and used again afterwards.
     pub(super) fn lend(&mut self) -> Work<'_, 's, 'h> {
         let Self { state, host, given, output, cancel } = self;
         Work { state, host, given, output, cancel }
@@ -94,7 +96,7 @@ impl<'s, 'h> Work<'_, 's, 'h> {
 }
 
 impl Call {
-    /// What tells it from others.
+    /// The strings that distinguish this invocation from others in the workspace's write history.
     pub(super) fn parts(&self) -> impl Iterator<Item = &String> {
         let program: Vec<&String> = match &self.program {
             Program::Node { file, .. } => vec![file],
@@ -103,7 +105,7 @@ impl Call {
         program.into_iter().chain(self.env.iter().map(|(_, value)| value))
     }
 
-    /// Every text that the action's program receives from its step or its metadata.
+    /// Every string that the action's program receives from its step or its metadata.
     pub(super) fn texts(&self) -> impl Iterator<Item = &String> {
         let image_env = match &self.program {
             Program::Node { .. } => None,
@@ -112,7 +114,7 @@ impl Call {
         self.parts().chain(image_env.into_iter().flatten())
     }
 
-    /// What the action has in its environment besides the step's.
+    /// Adds the action's variables to the step's environment `env`.
     pub(super) fn environment(&self, mut env: Vec<(String, String)>) -> Vec<(String, String)> {
         env.retain(|(name, _)| !self.env.iter().any(|(own, _)| own == name));
         env.extend(self.env.iter().chain(&self.services).cloned());
@@ -127,7 +129,7 @@ impl Image {
     }
 }
 
-/// The whole environment of a step's process.
+/// Builds the complete environment of a step's process.
 pub(super) fn environment(work: &Work<'_, '_, '_>) -> Vec<(String, String)> {
     let Work { state, host, given, .. } = work;
     let place = match &host.containers.steps {
@@ -145,7 +147,7 @@ pub(super) fn environment(work: &Work<'_, '_, '_>) -> Vec<(String, String)> {
     env
 }
 
-/// What a step adds to what there is where it runs.
+/// Adds the step's variables to `env`, the base environment of the host or container.
 pub(super) fn environment_over(
     mut env: BTreeMap<String, String>,
     state: &JobState<'_>,
@@ -153,20 +155,19 @@ pub(super) fn environment_over(
     given: &Given<'_>,
 ) -> BTreeMap<String, String> {
     env.entry("CI".to_owned()).or_insert_with(|| "true".to_owned());
-    // Git in a workspace without a repository must not take one that this agent's own
-    // folder happens to be in.
+    // Stop Git from finding a repository that happens to contain the agent's data directory.
     if let Some(above) = state.workspace.seen().workspace.parent() {
         env.entry("GIT_CEILING_DIRECTORIES".to_owned()).or_insert_with(|| path_text(above));
     }
     env.extend(given.env.clone());
-    // What speaks of the run is stronger than what anybody set.
+    // The `GITHUB_*`, `RUNNER_*` and OIDC variables override any values that the workflow set.
     env.extend(state.github_variables(&given.step.id));
     env.extend(host.runner_variables());
     env.extend(state.identity.clone());
     env
 }
 
-/// Puts what the job has added before PATH.
+/// Prepends the job's extra directories to PATH.
 pub(super) fn add_to_path(env: &mut BTreeMap<String, String>, work: &Work<'_, '_, '_>) {
     let before = path_before(&work.state.path, work.state.workspace, &work.given.env);
     if !before.is_empty() {

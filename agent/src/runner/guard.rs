@@ -18,22 +18,24 @@ use super::given::Work;
 use crate::agents::Agents;
 use crate::process::Exit;
 
-/// Knows which steps of a job have side effects. The default guards no step.
+/// Determines which steps of a job have side effects, and records the first one before it starts.
+/// The default value guards no step.
 #[derive(Debug, Default)]
 pub struct Guard {
-    /// The IDs of the job's own steps that are given a secret or an identity token.
+    /// IDs of the top-level steps that receive a secret or an OIDC token.
     steps: BTreeSet<String>,
-    /// The forge token, if it may write. A step is recognized by holding this value, because an
-    /// action can take the token as the default of an input.
+    /// The forge token, if it has write permission. Steps are matched by this value, because an
+    /// action can receive the token as the default of an input.
     write_token: Option<String>,
     signals: Signals,
-    /// Cancelled to return the job to the coordinator.
+    /// Cancelling this token returns the job to the coordinator.
     hand_back: CancellationToken,
     recorded: OnceCell<()>,
 }
 
 impl Guard {
-    /// `repeatable` names the secrets that do not count as side effects.
+    /// Creates the guard for a job. `repeatable` names the secrets that do not count as side
+    /// effects.
     pub(crate) fn new(
         spec: &JobSpec,
         secrets: &BTreeMap<String, String>,
@@ -69,8 +71,8 @@ impl Guard {
 
     async fn record(&self, agents: &Agents, lease: v1::Lease) -> Result<(), StepEnd> {
         if self.signals.notice.is_cancelled() {
-            // The agent is shutting down and might cut the step off. Another agent can still
-            // repeat the job safely.
+            // The agent is shutting down and might interrupt the step. Return the job while another
+            // agent can still repeat it safely.
             self.hand_back.cancel();
             return std::future::pending().await;
         }
@@ -84,7 +86,8 @@ impl Guard {
     }
 }
 
-/// Returns once the step may start. `texts` holds its evaluated script or inputs.
+/// If the step has side effects, waits until the coordinator has recorded that. `texts` holds the
+/// step's evaluated script or inputs.
 pub(super) async fn wait_for_record<'a>(
     work: &mut Work<'_, '_, '_>,
     mut texts: impl Iterator<Item = &'a String>,

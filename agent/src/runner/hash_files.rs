@@ -1,4 +1,4 @@
-//! `hashFiles(PATTERN…)`.
+//! Implements the `hashFiles(PATTERN…)` expression function.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,24 +15,26 @@ use steading_model::DigestFunction;
 
 use crate::globs::{literal, pattern_of};
 
-/// Most files that one call hashes.
+/// Maximum number of files that one call hashes.
 const FILES_MAX: usize = 100_000;
 
-/// Deepest folder that is searched.
+/// Maximum directory depth of the search.
 const DEPTH_MAX: usize = 128;
 
-/// The first argument may be an option, of which there is one.
+/// The only supported option. It must be the first argument.
 const FOLLOWS: &str = "--follow-symbolic-links";
 
-/// The digest of the digests of all matching files of the workspace, as GitHub's runner finds them: from
-/// where each pattern has its first wildcard, in the order of the patterns, and there depth first by
-/// name. Empty when nothing matches. A link to a file of the workspace is that file; what is found behind
-/// a link to a folder is only what is named there, or all if the first argument says so.
-/// `seen`: how steps call the workspace.
+/// Returns the SHA-256 of the hashes of all matching files in the workspace, or an empty string if
+/// nothing matches. `seen` is the workspace path as seen by steps.
+///
+/// Files are visited in the same order as on GitHub's runner: by pattern, starting from the part
+/// before the first wildcard, and then depth first by name. A symlink to a file in the workspace
+/// counts as that file. A symlink to a directory is followed only if a pattern names it literally,
+/// or with `--follow-symbolic-links`.
 ///
 /// # Errors
 ///
-/// A sentence for the person who wrote the expression.
+/// Returns a message for the workflow's author.
 pub(super) fn hash_files(
     workspace: &Dir,
     seen: &Path,
@@ -51,12 +53,13 @@ pub(super) fn hash_files(
     for line in patterns.iter().flat_map(|pattern| pattern.lines()).map(str::trim) {
         let path = line.trim_start_matches('!');
         let exclude = if (line.len() - path.len()) % 2 == 1 { "!" } else { "" };
-        // As where a folder that ends with one is put before `/**`.
+        // Collapse repeated slashes, which occur when a directory with a trailing slash is joined
+        // with `/**`.
         let mut path = path.trim().to_owned();
         while path.contains("//") {
             path = path.replace("//", "/");
         }
-        // Absolute paths are welcome; outside of the workspace nothing is hashed.
+        // Absolute paths are allowed, but only files inside the workspace are hashed.
         let inside = match Path::new(&path).strip_prefix(seen) {
             Ok(relative) => relative.to_str().unwrap_or_default(),
             Err(_) if path.starts_with('/') => continue,
@@ -70,7 +73,7 @@ pub(super) fn hash_files(
         if exclude.is_empty() {
             places.push(parts.iter().map_while(|part| literal(part)).collect::<PathBuf>());
         }
-        // Folders alone, and so what is in them.
+        // A trailing slash matches only directories, and therefore their contents.
         if parts.is_empty() || path.ends_with('/') {
             parts.push("*".to_owned());
         }
@@ -99,21 +102,21 @@ pub(super) fn unreadable(error: &io::Error) -> String {
     format!("hashFiles: cannot read the workspace: {error}")
 }
 
-/// By open folders, because a process of the job may change names meanwhile, and the agent may read
-/// more than the job.
+/// Walks the workspace through open directory handles. The agent can read more than the job, and a
+/// job process could swap paths during the walk.
 struct Search<'a> {
     patterns: &'a Patterns,
-    /// The workspace.
+    /// The workspace root.
     top: &'a Dir,
     follows: bool,
-    /// Numbers of the folders that lead here, where links may lead back to one.
+    /// Device and inode of each ancestor directory, used to detect symlink cycles.
     above: Vec<(u64, u64)>,
     total: Sha256,
     files: usize,
 }
 
 impl Search<'_> {
-    /// Searches what a pattern names before its first wildcard.
+    /// Searches `place`, the literal prefix of a pattern.
     fn place(&mut self, place: &Path) -> io::Result<()> {
         let Some(name) = place.file_name() else { return self.folder(self.top, "", 0) };
         let above = place.parent().filter(|above| *above != Path::new(""));
@@ -227,7 +230,7 @@ mod tests {
         link("/etc/passwd", "out");
         link("..", "folder");
         assert_eq!(hash(&["a/out", "a/folder", "a/folder/*.txt", "/etc/hostname"]), "");
-        // As GitHub's `hashFiles` of runner 2.336 says, run on an equal tree.
+        // The expected results come from `hashFiles` of GitHub's runner 2.336 on the same tree.
         assert_eq!(hash(&["a/folder/b.txt"]), hash(&["b.txt"]));
         assert_eq!(hash(&[FOLLOWS, "a/folder/*.txt"]), hash(&["b.txt"]));
         assert_ne!(hash(&["b.txt", "a/z.txt"]), hash(&["a/z.txt", "b.txt"]), "in their order");

@@ -1,5 +1,5 @@
-//! Docker actions. Each stage (pre, main or post) of such an action runs in its own container,
-//! beside the job's containers.
+//! Runs Docker actions. Each stage (pre, main or post) of such an action runs in its own container,
+//! alongside the job's containers.
 //!
 //! An action's image is built with `docker build` or `podman build`, because the engine's build API
 //! supports neither BuildKit nor `.dockerignore`.
@@ -25,21 +25,22 @@ use crate::containers::{ActionPlace, ENGINE_VARIABLES, split};
 use crate::process::{Command, Exit};
 use crate::uses::NotHad;
 
-/// What can build an image from a file.
+/// Commands that can build a Dockerfile, in order of preference.
 const BUILDERS: [&str; 2] = ["docker", "podman"];
 
-/// Where a builder writes what the image is called.
+/// Name prefix of the file to which the builder writes the image ID.
 const ID_FILE: &str = ".image-";
 const ID_BYTES_MAX: u64 = 1 << 10;
 
-/// Who GitHub's runner is. All that its jobs have belongs to that user; here it is root's.
+/// User ID of GitHub's runner, which owns all job files there. Here root owns them, so an image
+/// that uses this ID runs as root.
 const RUNNER: u32 = 1001;
 
-/// Where an action finds the job's event, and works.
+/// Paths of the event file and the workspace inside an action's container.
 const EVENT: &str = "/github/workflow/event.json";
 const WORKSPACE: &str = "/github/workspace";
 
-/// Runs one stage of the action.
+/// Runs one stage of a Docker action.
 pub(super) async fn run(work: Work<'_, '_, '_>, call: &Call, image: &Image) -> Executed {
     let Work { state, host, given, output, cancel } = work;
     let until = given.timeout.map(|timeout| Instant::now() + timeout);
@@ -56,7 +57,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, call: &Call, image: &Image) -> E
             () = sleep_until(until) => (),
         }
     };
-    // Steps may have made links of its folders, or given them to somebody else.
+    // Earlier steps may have replaced the mounted directories with symlinks or changed their owner.
     let ready = state.workspace.make_ready_for_image();
     if let Err(error) = &ready {
         tracing::debug!(%error, "cannot prepare /github/home and /github/workflow for a \
@@ -122,7 +123,8 @@ pub(super) async fn run(work: Work<'_, '_, '_>, call: &Call, image: &Image) -> E
     })
 }
 
-/// How the action calls a path that is all of a value.
+/// Translates `value` to its path inside the container, if the whole value is a path under a
+/// mounted directory.
 fn inside(places: &[ActionPlace], value: &str) -> Option<String> {
     places.iter().find_map(|place| {
         let rest = value.strip_prefix(place.seen.to_str()?)?;
@@ -130,7 +132,7 @@ fn inside(places: &[ActionPlace], value: &str) -> Option<String> {
     })
 }
 
-/// Builds an image, and returns what it is called.
+/// Builds an action's image and returns the image ID.
 async fn build(
     state: &JobState<'_>,
     host: &mut Host<'_>,
@@ -149,7 +151,7 @@ async fn build(
     let mut env = host.environment.clone();
     let address = host.containers.address().await.map_err(failed)?;
     env.extend(ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone())));
-    // Where whoever builds can write.
+    // Put the ID file in the temporary directory, which the builder's user can write to.
     let temp = &state.workspace.seen().temp;
     let id_name = format!("{ID_FILE}{:016x}", random());
     let id_file = temp.join(&id_name);
@@ -187,13 +189,14 @@ async fn build(
 }
 
 fn failed(NotHad { message, class, .. }: NotHad) -> StepEnd {
-    // The steps before it are not done again for that.
+    // Do not report a retryable failure, because a retry would repeat the job's earlier steps.
     let class = if class == FailureClass::ImagePull { FailureClass::Config } else { class };
     StepEnd::failed(class, message)
 }
 
-/// What a step gives an image to do that says nothing itself: `with.args`. Its lines may be those
-/// of a script, but not for the runners of Forgejo and Gitea.
+/// Splits a step's `with.args`, which applies if the action defines no arguments. As on GitHub, a
+/// newline is part of a word, so an argument can hold a multiline script. In jobs from Forgejo or
+/// Gitea, a newline separates words.
 pub(super) fn arguments(line: Option<&String>, is_hired: bool) -> Vec<String> {
     line.map(|line| split(line.trim_end(), !is_hired)).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Tests, from the JUnit files that a job leaves in its workspace: no workflow has to say where they are.
+//! Collects test results from the JUnit XML files that a job leaves in its workspace. The files are
+//! discovered automatically, so workflows need no configuration.
 
 mod report;
 
@@ -23,12 +24,13 @@ use crate::logs::JobLogs;
 use crate::mask::Secrets;
 use report::{Around, NAME_BYTES_MAX, read};
 
-/// Names that are looked at, those near the top first; and of one folder's files, how many may be no report before
-/// only those are opened whose names have one of these words.
+/// Maximum number of directory entries searched, breadth first. After `NON_REPORTS_MAX` XML files
+/// in one directory turn out not to be reports, only files whose names contain one of
+/// `REPORT_NAME_HINTS` are opened.
 const ENTRIES_MAX: usize = 50_000;
 const OTHERS_MAX: usize = 20;
 const TELLING: [&str; 4] = ["unit", "test", "result", "report"];
-/// What tools keep of other people's code.
+/// Directories that are not searched, because they hold third-party code or tool state.
 const PASSED_OVER: [&str; 9] = [
     ".git",
     "node_modules",
@@ -40,33 +42,37 @@ const PASSED_OVER: [&str; 9] = [
     "incremental",
     ".fingerprint",
 ];
-/// Within so many bytes a report says that it is one; and the bytes of all reports.
+/// A file counts as a report only if `<testsuite` appears within this many leading bytes.
+/// `BYTES_MAX` limits the total size of a job's reports.
 const BEGINNING_BYTES: u64 = 8 << 10;
 const BYTES_MAX: u64 = 256 << 20;
-/// Most unreadable reports that the job's log names.
+/// Maximum number of unreadable reports mentioned in the job's log.
 const NOTES_MAX: usize = 10;
-/// How far the dates of files may be behind the clock: by the kernel's ticks, and where only seconds are kept, as by `tar`.
+/// How far a file's modification time may lag behind the clock because of the kernel's tick. The
+/// coarse value applies to timestamps in whole seconds, such as those that `tar` restores.
 const DATES_OFF: Duration = Duration::from_millis(20);
 const COARSE_DATES_OFF: Duration = Duration::from_secs(2);
-/// Tests of a job, and those of them that keep a message.
+/// Maximum number of test cases per job. At most `MESSAGES_MAX` of them keep their failure message.
 const CASES_MAX: usize = 100_000;
 const MESSAGES_MAX: usize = 200;
-/// So many that fail behind those take the room of ones that passed.
+/// Number of failed tests that are still accepted after `CASES_MAX` is reached. They displace
+/// passed tests.
 const LATE_FAILURES_MAX: usize = 1_000;
-/// About what their list takes, bytes.
+/// Approximate size limit of the serialized test list, in bytes.
 const LIST_BYTES_MAX: usize = 12 << 20;
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
-/// In place of the middle of a longer one.
+/// Replaces the middle of a message that is too long.
 const CUT: &str = "\n…\n";
 
-/// None where there are none, or they cannot be kept, which fails nothing.
+/// Finds, parses and stores the job's test results. Returns `None` if there are none or if they
+/// cannot be stored, which does not fail the job.
 pub(super) async fn collect(
     state: &JobState<'_>,
     (began_ms, steps): (u64, &[StepResult]),
     blobs: &Blobs,
     logs: &JobLogs,
 ) -> Option<Tested> {
-    // No other thread is woken for a job without files.
+    // Avoid waking a blocking thread if the workspace is empty.
     let root = state.workspace.open().ok().filter(|it| !it.has_only(""))?;
     let (workspace, secrets) = (state.workspace, state.secrets.clone());
     let trees = Vec::from_iter(
@@ -96,14 +102,15 @@ pub(super) async fn collect(
     Some(Tested { cases: digest.to_string(), passed: cases.len() as u32 - failed, failed })
 }
 
-/// Reads all reports. Returns their tests, and notes for the job's log. Blocks.
+/// Reads all reports. Returns their test cases and notes for the job's log. Performs blocking I/O.
 fn find(
     root: &Dir,
     (mut cases, (store, trees, since)): (Cases, (Option<Store>, Vec<Digest>, SystemTime)),
     secrets: &Secrets,
 ) -> (Vec<TestCase>, Vec<String>) {
     let (mut notes, mut brought, mut left) = (Vec::new(), None, BYTES_MAX);
-    // What a cache restores keeps its date.
+    // Ignore files older than the job. Files restored from a cache keep their original modification
+    // time.
     let is_new = |path: &PathBuf| {
         root.file(path).and_then(|it| it.metadata()).is_ok_and(|meta| {
             let off = if meta.mtime_nsec() == 0 { COARSE_DATES_OFF } else { DATES_OFF };
@@ -129,7 +136,8 @@ fn find(
             Ok(length) => left -= length as u64,
             Err(error) => note(error.to_string()),
         }
-        // What came with the source is a sample, what was downloaded another job's, and a copy counts once.
+        // Skip reports that came with the source (samples) or from an artifact (another job's
+        // results), and count identical copies once.
         if !brought
             .get_or_insert_with(|| files_of(store.as_ref(), &trees))
             .insert(digest_of(DigestFunction::Blake3, &bytes))
@@ -151,7 +159,7 @@ fn find(
         .filter(|it| !it.message.is_empty())
         .skip(MESSAGES_MAX)
         .for_each(|it| it.message.clear());
-    // Those that failed come first.
+    // Sort failed tests first so that they survive truncation.
     cases.sort_by_key(|it| !it.failed);
     cases.truncate(CASES_MAX);
     let (count, mut bytes) = (cases.len(), 0);
@@ -223,27 +231,30 @@ fn files_of(store: Option<&Store>, trees: &[Digest]) -> HashSet<Digest> {
     trees.flat_map(|tree| listed::files(&tree)).collect()
 }
 
-/// The tests of a job so far, by suite, name and file.
+/// The test cases collected so far, keyed by suite, name and file.
 #[derive(Default)]
 struct Cases {
     all: BTreeMap<[String; 3], TestCase>,
-    /// Of the job's files, with `/`.
+    /// The workspace path with a trailing `/`, which is stripped from file names.
     root: String,
-    /// No step has failed, not even one that may.
+    /// True if no step failed, not even one with `continue-on-error`.
     is_green: bool,
-    /// Those that failed first in the suite that is being read.
+    /// Tests whose first failure was in the suite that is being read.
     failed_here: HashSet<[String; 3]>,
 }
 
 impl Cases {
-    /// Tests of one name may be different ones, so one that fails is hidden by one that passes only where the runner
-    /// was content in the end, and both are in a suite whose names are unique: then it has tried it again, as `gotestsum` does.
+    /// Adds a test case, merging it with any earlier case of the same name.
+    ///
+    /// Different tests can share a name, so a pass overrides an earlier failure only if no step
+    /// failed and both are in one suite whose names are unique. The pass is then a retry, such as
+    /// `gotestsum` performs.
     fn add(&mut self, mut case: TestCase, around: Around, secrets: &Secrets) {
         if around.is_first_of_suite {
             self.failed_here = HashSet::new();
         }
         let TestCase { suite, name, file, message, .. } = &mut case;
-        // Linters call a suite by its file.
+        // Linters use the file path as the suite name.
         for path in [&mut *file, &mut *suite] {
             *path = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
         }
@@ -251,7 +262,8 @@ impl Cases {
             let all = secrets.mask(text);
             *text = head(all.trim(), NAME_BYTES_MAX).to_owned();
             if all.trim().len() > NAME_BYTES_MAX {
-                // Names with parameters differ at their ends.
+                // Append a hash, because the names of parameterized tests often differ only at the
+                // end.
                 text.extend(["…", &blake3::hash(all.as_bytes()).to_hex()[..8]]);
             }
             text.retain(|c| !c.is_control());
@@ -280,7 +292,8 @@ impl Cases {
     }
 }
 
-/// As much of a message as is kept. Why a program failed it says last.
+/// Truncates a long message by removing its middle. The end is kept because it often has the cause
+/// of the failure.
 fn both_ends(message: &str) -> String {
     let (all, half) = (message.trim(), MESSAGE_BYTES_MAX / 2 - CUT.len());
     if all.len() <= MESSAGE_BYTES_MAX {
@@ -294,8 +307,9 @@ fn both_ends(message: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The shapes are those of pytest 9.2, gotestsum 1.13, node 20.20, Surefire 3.5, CTest 4.4, googletest 1.18, nextest 0.9, Gradle 9.3, doctest 2.5,
-    /// TAP::Formatter::JUnit 0.11, unittest-xml-reporting 4.0, ruff 0.17, vitest 5.1 and mocha-junit-reporter 2.2.
+    /// The samples follow the formats of pytest 9.2, gotestsum 1.13, node 20.20, Surefire 3.5,
+    /// CTest 4.4, googletest 1.18, nextest 0.9, Gradle 9.3, doctest 2.5, TAP::Formatter::JUnit
+    /// 0.11, unittest-xml-reporting 4.0, ruff 0.17, vitest 5.1 and mocha-junit-reporter 2.2.
     #[test]
     fn reports_are_read_as_their_runners_mean_them_and_half_a_file_counts() {
         let (fails, passes) = (

@@ -1,5 +1,7 @@
-//! Problem matchers: patterns by which errors of compilers and linters become annotations. Shape
-//! and meaning are GitHub's, see "problem-matchers" in the toolkit's documentation.
+//! Problem matchers: regular expressions that turn compiler and linter messages into annotations.
+//!
+//! The format and semantics are GitHub's. See "problem-matchers" in the Actions toolkit
+//! documentation.
 
 mod problems;
 
@@ -16,22 +18,24 @@ use steading_pipeline::job::Annotation;
 
 pub(super) use problems::Problems;
 
-/// Most matchers of a job at once.
+/// Maximum number of active matchers per job.
 const MATCHERS_MAX: usize = 100;
 
-/// Most patterns of one matcher.
+/// Maximum number of patterns per matcher.
 const PATTERNS_MAX: usize = 20;
 
-/// Steps that a pattern may go back on one line, and lines on which it may take more. Then it
-/// hears no others.
+/// Backtracking limit for one pattern on one line. A matcher that exceeds it on `STRIKES_MAX` lines
+/// is removed.
 const BACKTRACKS_MAX: usize = 100_000;
 const STRIKES_MAX: u32 = 3;
 
-/// Characters of a line that are looked at. So many that are cut to them make one strike: compilers' commands are long.
+/// Number of leading characters of a line that are matched. Long lines such as compiler commands
+/// are common, so `TRUNCATED_LINES_PER_STRIKE` truncated lines that exceed the backtracking limit
+/// count as only one strike.
 const LOOKED_AT_MAX: usize = 2 << 10;
 const CUT_PER_STRIKE: u32 = 1_000;
 
-/// Those of a job: an action adds one, and the steps after it are looked at as well.
+/// The problem matchers of a job. A matcher that one step adds also applies to later steps.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Matchers(Arc<Mutex<Vec<Matcher>>>);
 
@@ -39,10 +43,10 @@ pub(super) struct Matchers(Arc<Mutex<Vec<Matcher>>>);
 pub(super) struct Matcher {
     owner: String,
     severity: Option<String>,
-    /// For problems of which no pattern has found one.
+    /// The default `fromPath`, used if no pattern captures one.
     from_path: Option<String>,
     patterns: Vec<Pattern>,
-    /// Lines that took too long, counted as if they were cut ones.
+    /// Penalty for exceeding the backtracking limit, in units of truncated lines.
     strikes: u32,
 }
 
@@ -74,7 +78,7 @@ struct WrittenPattern {
     groups: Groups,
 }
 
-/// Numbers of the groups that hold something.
+/// The capture group number of each field of a problem.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 struct Groups {
     file: Option<usize>,
@@ -83,7 +87,7 @@ struct Groups {
     severity: Option<usize>,
     code: Option<usize>,
     message: Option<usize>,
-    /// A file beside which `file` is.
+    /// Group that captures a file whose directory `file` is relative to.
     #[serde(rename = "frompath")]
     from_path: Option<usize>,
     #[serde(default, rename = "loop")]
@@ -101,20 +105,21 @@ struct Found {
     from_path: Option<String>,
 }
 
-/// By owner, what each pattern but the last one found in the lines before.
+/// Progress of multi-line matchers, by owner: the fields that each pattern except the last captured
+/// from earlier lines.
 type Halves = BTreeMap<String, Vec<Option<Found>>>;
 
 impl Matchers {
-    /// Whether no line needs to be looked at.
+    /// Whether the job has no matchers.
     pub(super) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 
-    /// Adds what a file says. One of the same owner goes.
+    /// Adds the matchers from a JSON document, replacing any with the same owner.
     ///
     /// # Errors
     ///
-    /// What is wrong with the file.
+    /// Fails if the document is invalid or the job has too many matchers.
     pub(super) fn add(&self, text: &str) -> Result<(), String> {
         for written in Document::read(text)?.matchers.into_iter().rev() {
             let matcher = Matcher::new(written)?;
@@ -123,7 +128,7 @@ impl Matchers {
             if all.len() >= MATCHERS_MAX {
                 return Err(format!("a job can have at most {MATCHERS_MAX} problem matchers"));
             }
-            // Those of the latest file are asked first, in its order.
+            // Matchers from the newest file are tried first, in file order.
             all.insert(0, matcher);
         }
         Ok(())
@@ -133,13 +138,13 @@ impl Matchers {
         self.0.lock().retain(|known| !known.owner.eq_ignore_ascii_case(owner));
     }
 
-    /// Removes those of the owners that a file names.
+    /// Removes the matchers whose owners appear in a JSON document.
     pub(super) fn remove_all(&self, text: &str) -> Result<(), String> {
         Document::read(text)?.matchers.iter().for_each(|it| self.remove(&it.owner));
         Ok(())
     }
 
-    /// The problem that the line completes, by the first matcher that finds one.
+    /// Returns the problem that `line` completes, from the first matcher that reports one.
     fn read(&self, line: &str, found: &mut Halves) -> Option<Annotation> {
         let cut = line.char_indices().nth(LOOKED_AT_MAX).map(|(at, _)| &line[..at]);
         let line = plain(cut.unwrap_or(line));
@@ -166,7 +171,7 @@ impl Matchers {
 }
 
 impl Document {
-    /// Keys count in any case, as under GitHub's runner.
+    /// Parses a matcher file. As on GitHub's runner, keys are case-insensitive.
     fn read(text: &str) -> Result<Self, String> {
         fn folded(value: Value) -> Value {
             match value {
@@ -204,10 +209,12 @@ impl Matcher {
         Ok(Self { owner, severity, from_path, patterns, strikes: 0 })
     }
 
-    /// An error: the pattern takes too long.
+    /// Feeds one line to this matcher. Returns an error if a pattern exceeds the backtracking
+    /// limit.
     fn read(&self, line: &str, all: &mut [Option<Found>]) -> Result<Option<Annotation>, ()> {
         let last = self.patterns.len() - 1;
-        // From the last one back, so that a line counts for one pattern of a row.
+        // Go through the patterns in reverse, so that one line advances a multi-line match by only
+        // one pattern.
         for at in (0..=last).rev() {
             let before = match at.checked_sub(1).map(|before| all[before].clone()) {
                 Some(None) => continue,
@@ -240,7 +247,7 @@ impl Matcher {
 
 impl Found {
     fn with(mut self, regex: &Regex, captures: &Captures<'_, str>, groups: Groups) -> Self {
-        // .NET counts groups with names behind all others.
+        // .NET numbers named groups after all unnamed groups.
         let mut order = Vec::from_iter(regex.capture_names().enumerate());
         order.sort_by_key(|(_, name)| name.is_some());
         let Groups { file, line, column, severity, code, message, from_path, .. } = groups;
@@ -288,8 +295,10 @@ impl Found {
     }
 }
 
-/// In .NET, which GitHub's runner is written in, the hyphen of `[\s->]`, the bracket of `[^[]`, `\<` and `\>` stand for
-/// themselves, and `\033` for ESC.
+/// Translates a pattern from the .NET regular expression syntax that GitHub's runner uses.
+///
+/// In .NET, the hyphen in `[\s->]`, the inner bracket in `[^[]`, `\<` and `\>` are literals, and
+/// `\033` is ESC.
 fn from_dotnet(pattern: &str) -> String {
     let mut plain = String::with_capacity(pattern.len());
     let (mut in_class, mut after_class, mut escaped) = (false, false, false);
@@ -318,7 +327,8 @@ fn from_dotnet(pattern: &str) -> String {
     plain
 }
 
-/// The line without color codes. GitHub's runner 2.324.0 fails to strip them before matching.
+/// Removes ANSI color codes from a line. GitHub's runner 2.324.0 fails to strip them before
+/// matching.
 fn plain(line: &str) -> String {
     let mut plain = String::with_capacity(line.len());
     let mut rest = line.trim_end_matches(['\r', '\n']);
@@ -368,7 +378,7 @@ mod tests {
         );
     }
 
-    /// As it is written for Rust in many places.
+    /// This pattern appears in many published matchers for Rust.
     #[test]
     fn a_hyphen_behind_a_class_stands_for_itself() {
         let rustc = r#"{"problemMatcher": [{"owner": "rustc", "pattern": [
@@ -381,7 +391,7 @@ mod tests {
         );
     }
 
-    /// As with GitHub's runner 2.324.0.
+    /// The expected behaviour is that of GitHub's runner 2.324.0.
     #[test]
     fn a_file_is_read_leniently_in_its_order_and_with_the_regular_expressions_of_dotnet() {
         let file = r#"{"problemMatcher": [ // two

@@ -1,28 +1,30 @@
-//! One log of a step's two streams.
+//! Merges a step's stdout and stderr into one log.
 //!
-//! A line goes into the log when it is whole, so that lines of the two do not run into each
-//! other. One that stays open, such as a progress bar, is shown after a moment all the same; if
-//! the other stream speaks then, it begins a new line.
+//! Lines are written once they are complete, so that the two streams do not mix within a line. An
+//! incomplete line, such as a progress bar, is written after a short delay. Output from the other
+//! stream then starts on a new line.
 //!
-//! Masked twice: each stream for itself, for the other one may speak in the middle of a secret,
-//! and what comes of both, for together they might make one.
+//! Secrets are masked twice. Each stream is masked separately, because the other stream may
+//! interrupt a secret. The merged output is masked again, because parts from both streams could
+//! combine into a secret.
 
 use super::commands::LINE_ENDS;
 use crate::logs::JobLogs;
 use crate::mask::{MaskStream, Secrets};
 use crate::process::{OUTPUT_READS_MAX, Stream};
 
-/// Longest line that waits for its end, bytes.
+/// Maximum length in bytes of an incomplete line that is buffered.
 const WAITING_BYTES_MAX: usize = 64 << 10;
 
-/// Most that waits for a flush, bytes: a full pipe for each read of a turn, and a line from before.
+/// Maximum number of bytes buffered between flushes: a full pipe for each read in one polling
+/// round, plus one earlier line.
 const SAID_BYTES_MAX: usize = (OUTPUT_READS_MAX + 1) * WAITING_BYTES_MAX;
 
 #[derive(Debug)]
 pub(super) struct MergedLog {
     secrets: Secrets,
     halves: [Half; 2],
-    /// Whose line the log's last one is, where that is open.
+    /// The stream that wrote the log's last line, if that line is incomplete.
     open: Option<Stream>,
     whole: MaskStream,
     logs: JobLogs,
@@ -31,13 +33,13 @@ pub(super) struct MergedLog {
 
 #[derive(Debug)]
 struct Half {
-    /// As it came. Not masked before the other stream had its say, too: it may have named a
-    /// secret that is in here.
+    /// Output that has not been masked yet. Masking waits until both streams have been read,
+    /// because the other stream may register a secret that appears here.
     said: String,
-    /// What it said last ended its line, and not with a carriage return.
+    /// True if the stream's last output ended with a newline. A carriage return does not count.
     fresh: bool,
     mask: MaskStream,
-    /// Masked; its last line is open.
+    /// Masked output whose last line is incomplete.
     waiting: Vec<u8>,
 }
 
@@ -49,7 +51,7 @@ impl MergedLog {
         Self { secrets, halves, open: None, whole, logs, stream }
     }
 
-    /// Takes text of one stream, to be written with the next flush.
+    /// Buffers text from one stream until the next flush.
     pub(super) fn text(&mut self, stream: Stream, text: &str) {
         let half = &mut self.halves[stream as usize];
         half.said.push_str(text);
@@ -59,20 +61,20 @@ impl MergedLog {
         }
     }
 
-    /// What follows of this stream begins a line: a command stood there, after a carriage return
-    /// perhaps.
+    /// Ensures that the stream's next output starts a new line. A command that was removed may have
+    /// followed a carriage return.
     pub(super) fn begin_line(&mut self, stream: Stream) {
         if !self.halves[stream as usize].fresh {
             self.text(stream, "\n");
         }
     }
 
-    /// Writes what is whole.
+    /// Writes all complete lines to the log.
     pub(super) fn flush(&mut self) {
         self.write(false);
     }
 
-    /// Writes a line that neither stream said, after all that they did.
+    /// Writes a runner message on its own line, after all buffered output.
     pub(super) fn own_line(&mut self, line: &str) {
         self.write(true);
         let mut out = Vec::new();
@@ -82,12 +84,12 @@ impl MergedLog {
         self.append(&out);
     }
 
-    /// Writes open lines, too.
+    /// Writes all buffered output, including incomplete lines.
     pub(super) fn show_open_lines(&mut self) {
         self.write(true);
     }
 
-    /// Nothing follows.
+    /// Flushes everything at the end of the step.
     pub(super) fn finish(mut self) {
         self.write(true);
         for half in &mut self.halves {

@@ -75,52 +75,56 @@ use crate::supervisor::Supervisor;
 use crate::uses::{Library, NotHad};
 use crate::workspace::{EVENT_FILE, Workspace};
 
-/// Most bytes of summaries that a job tells, and most annotations: all of it travels in one
-/// message. GitHub shows the summaries of 20 steps, of 1 MiB each.
+/// Maximum total size in bytes of a job's step summaries. The summaries and annotations are limited
+/// because the job result is sent as one message. GitHub shows the summaries of 20 steps, of up to
+/// 1 MiB each.
 const JOB_SUMMARY_BYTES_MAX: usize = 20 << 20;
 const JOB_ANNOTATIONS_MAX: usize = 1_000;
 
-/// What a job is run with.
+/// The agent's services and settings that a job runs with.
 #[derive(Debug)]
 pub struct Host<'a> {
     pub supervisor: &'a mut Supervisor,
-    /// Where its steps run, if not beside that, and what else it has.
+    /// The job's containers: the job container in which steps run, if there is one, and the service
+    /// containers.
     pub containers: &'a mut JobContainers,
     pub blobs: &'a Blobs,
     pub agents: Agents,
     pub lease: v1::Lease,
-    /// What every step's environment starts from.
+    /// Base environment of every step.
     pub environment: BTreeMap<String, String>,
-    /// The `runner` context; its texts are RUNNER_ variables too.
+    /// The `runner` context. Each entry is also exported as a `RUNNER_*` variable.
     pub runner: BTreeMap<String, String>,
     pub has_bash: bool,
     pub library: &'a Library,
     pub results: &'a Results,
     pub cache: CacheHost<'a>,
-    /// Other steps run at the same time.
+    /// True while other steps of the job may be running concurrently.
     pub is_beside: bool,
     pub before: Before,
     pub guard: &'a Guard,
 }
 
-/// What a job's containers took before its first step.
+/// The result of starting a job's containers, which happens before the first step.
 #[derive(Clone, Debug, Default)]
 pub struct Before {
-    /// Of the job's time.
+    /// Time that the setup took. It counts against the job's timeout.
     pub spent: Duration,
-    /// Why they are not as the job wants them: what runs then is what is for failures.
+    /// Set if the containers failed to start. The job then runs only the steps whose conditions
+    /// allow a failure.
     pub(crate) failed: Option<NotHad>,
-    /// How that went.
+    /// The setup's entry in the job's list of steps.
     pub(crate) stage: Option<StepResult>,
 }
 
 impl Host<'_> {
-    /// Whether there is one where the steps run.
+    /// Whether bash is available where the steps run.
     fn steps_have_bash(&self) -> bool {
         self.containers.steps.as_ref().map_or(self.has_bash, |steps| steps.has_bash)
     }
 
-    /// Under what the steps run, and as whom: a command that lacks all else.
+    /// Returns the supervisor that runs the job's steps, and a `Command` with only the steps' user
+    /// and groups set.
     fn place_of_steps(&mut self, workspace: &Workspace) -> (&mut Supervisor, Command) {
         let (user, groups, supervisor) = match &mut self.containers.steps {
             Some(it) => (it.runs_as(), it.groups.clone(), &mut it.supervisor),
@@ -135,20 +139,21 @@ impl Host<'_> {
     }
 }
 
-/// What may end a job before its steps do.
+/// Signals that can end a job early.
 #[derive(Clone, Debug, Default)]
 pub struct Signals {
-    /// Somebody wants the job to end: `always()` steps still run.
+    /// Requests a graceful cancellation. Steps with `always()` still run.
     pub cancel: CancellationToken,
-    /// The job ends here and now: the agent leaves, or the lease is lost.
+    /// Stops the job immediately, because the agent is shutting down or the lease is lost.
     pub stop: CancellationToken,
-    /// The machine is about to go away: what fails from now on may do so for that.
+    /// The machine is about to shut down. A later failure may be caused by the shutdown and not by
+    /// the step.
     pub notice: CancellationToken,
     /// Set once the coordinator would no longer retry the job, so that stopping it would fail it.
     pub unrepeatable: CancellationToken,
 }
 
-/// Runs all steps of the job and says how it ended. `progress` hears of every step.
+/// Runs all steps of the job and returns its result. Calls `progress` when a step starts or ends.
 pub async fn run(
     spec: &JobSpec,
     secret_values: &BTreeMap<String, String>,
@@ -164,7 +169,8 @@ pub async fn run(
     let mut state = JobState::new(spec, workspace, secrets, secret_values, &host.runner);
     state.around = workflow::named(host.containers.context(), state.spec, host.lease);
     state.stop = signals.stop.clone();
-    // What its services say is shown after its end.
+    // Share the secrets so that service container logs, which are shown after the job ends, are
+    // masked.
     host.containers.secrets = state.secrets.clone();
     let limit = Duration::from_millis(spec.timeout_ms).saturating_sub(host.before.spent);
     let mut job = Job {
@@ -186,7 +192,8 @@ pub async fn run(
         progress,
         ends: None,
     };
-    // Who is cancelled while its services start has begun, and may clean up.
+    // A job that is cancelled while its containers start counts as started, so its cleanup steps
+    // may run.
     if host.before.stage.is_some() {
         job.notice_cancel();
     }
@@ -198,7 +205,7 @@ pub async fn run(
         () = signals.cancel.cancelled(), if !clock.cancelled => None,
     };
     job.end.result.steps.extend(host.before.stage.take());
-    // Nothing has begun that would have to be ended.
+    // No step has started, so there is nothing to clean up.
     let Some(begun) = begun else { return job.finish().await };
     if let Err(NotHad { message, class, hint }) = begun {
         job.log("error", &message);
@@ -232,30 +239,33 @@ pub async fn run(
 }
 
 struct Job<'a> {
-    /// When it began, by the machine's clock: what that does later is no time that a step took.
+    /// Start time of the job, as a monotonic instant and in Unix milliseconds. Step timestamps are
+    /// derived from both, so changes to the system clock do not affect durations.
     since: (Instant, u64),
     state: JobState<'a>,
     clock: Clock,
     end: JobEnd,
-    /// Of the step that made the job fail.
+    /// Failure class of the step that failed the job.
     failed_class: Option<FailureClass>,
-    /// By that step's own fault, and before a stop or a notice.
+    /// True if a step failed the job through its own fault, before any stop signal or shutdown
+    /// notice.
     has_failed: bool,
-    /// Those of others that are here, by what `uses:` calls them.
+    /// The remote actions that have been fetched, by their `uses:` reference.
     actions: BTreeMap<String, Arc<Prepared>>,
-    /// Those that have something to do before the first step.
+    /// Names of the actions that have a `pre` step, directly or through a nested action.
     with_pre: BTreeSet<String>,
-    /// Steps of actions so far.
+    /// Number of composite action steps processed so far.
     turns: u32,
     stages: Stages,
-    /// What lets its actions ask for caches, from the first one on.
+    /// The job's access to the Actions runtime API. Created on first use.
     admission: Option<Arc<Admission>>,
     matchers: Matchers,
     debug: bool,
     logs: &'a JobLogs,
     signals: &'a Signals,
     progress: &'a (dyn Fn(v1::StepProgress) + Send + Sync),
-    /// It is about one step in the background, which ends with this or the job.
+    /// Set if this `Job` is the copy that runs one background step. Cancelling the token cancels
+    /// that step.
     ends: Option<CancellationToken>,
 }
 
@@ -271,7 +281,7 @@ impl Job<'_> {
         Box::pin(self.fetch_actions(host)).await
     }
 
-    /// Runs one of the job's own steps or skips it, and records how that went.
+    /// Runs or skips one of the job's top-level steps, and records the result.
     async fn step(&mut self, index: u32, step: &StepSpec, host: &mut Host<'_>) {
         let started_ms = self.now_ms();
         let place = Place { index, path: vec![index as usize] };
@@ -280,14 +290,14 @@ impl Job<'_> {
         self.record(index, &step.id, turn, started_ms);
     }
 
-    /// Notes how a step or a stage of its action went.
+    /// Reports a step or a pre or post step as done, and stores its result.
     fn record(&mut self, index: u32, id: &str, turn: Turn, started_ms: u64) {
         let status = v1::step_progress::Status::Done;
         self.tell(index, &turn.name, status, Some((turn.conclusion, &turn.end)), started_ms);
         self.keep(index, id, turn, (started_ms, self.now_ms()));
     }
 
-    /// Adds it to what the job leaves.
+    /// Adds a finished step to the job's result.
     fn keep(&mut self, index: u32, id: &str, turn: Turn, times_ms: (u64, u64)) {
         let Turn { name, end, conclusion, breaks, .. } = turn;
         let (started_ms, finished_ms) = times_ms;
@@ -299,7 +309,7 @@ impl Job<'_> {
         self.end.lost |= end.lost;
         self.tell_job(index, &end.summary, end.said.annotations);
         let step = self.state.spec.steps.get(index as usize);
-        // In their order, though one in the background may end late.
+        // Keep the results in step order, even if a background step finishes late.
         let all = &mut self.end.result.steps;
         let is_later = |step: &StepResult| (index..STAGES_FROM).contains(&step.index);
         let at = all.iter().position(is_later).unwrap_or(all.len());
@@ -326,14 +336,15 @@ impl Job<'_> {
         all.insert(at, result);
     }
 
-    /// As [`StepEnd::stands`], of one that has ended, or does now.
+    /// Whether a step that has just ended failed through its own fault. See
+    /// [`StepEnd::is_own_failure`].
     fn stands(&self, end: &StepEnd) -> bool {
         let is_disturbed = self.signals.stop.is_cancelled() || self.signals.notice.is_cancelled();
         let is_own = end.class.is_some_and(|class| !class.is_infrastructure());
         end.stands || end.outcome == Conclusion::Failure && is_own && !is_disturbed
     }
 
-    /// Adds what a step told of itself to what the job tells.
+    /// Adds a step's summary and annotations to the job's result, within the per-job limits.
     fn tell_job(&mut self, index: u32, summary: &str, annotations: Vec<Annotation>) {
         let JobResult { summary: all, annotations: known, .. } = &mut self.end.result;
         if summary.is_empty()
@@ -365,13 +376,13 @@ impl Job<'_> {
         }
     }
 
-    /// Milliseconds since the epoch.
+    /// Current time in milliseconds since the Unix epoch, advanced by the monotonic clock.
     fn now_ms(&self) -> u64 {
         let (began, began_ms) = self.since;
         began_ms + began.elapsed().as_millis() as u64
     }
 
-    /// Whether nothing of the job runs any more.
+    /// Whether no more steps may run, including cleanup steps.
     fn is_over(&self) -> bool {
         self.signals.stop.is_cancelled() || self.end.lost || self.clock.window_is_over()
     }
@@ -407,10 +418,12 @@ impl Job<'_> {
         });
     }
 
-    /// Evaluates the outputs and sums up.
+    /// Evaluates the job's outputs and determines its conclusion.
     async fn finish(mut self) -> JobEnd {
-        // To cut its clean-up off makes no other attempt of it, which might pass. But that goes on with a rollout's
-        // return, and gives the outputs that the run would go on with.
+        // If a stop interrupts the cleanup of a job that has already failed, keep the failure,
+        // because a retry might pass. Jobs with an environment, or that may fail, are the
+        // exception: the retry completes a rollback, or produces the outputs that the run continues
+        // with.
         if self.state.spec.environment.is_none() && !self.state.spec.may_fail {
             let stands = self.has_failed || self.clock.timed_out;
             if stands
@@ -437,7 +450,8 @@ impl Job<'_> {
             self.end.message = "cancelled".to_owned();
         }
         if self.clock.timed_out {
-            // A cancel, as on GitHub: what runs after failures does not run.
+            // As on GitHub, a timeout counts as a cancellation, so it does not trigger `failure()`
+            // conditions.
             self.end.conclusion = Conclusion::Cancelled;
             self.end.class = Some(FailureClass::Timeout);
             self.end.message = job_timed_out(self.state.spec.timeout_ms);
@@ -447,7 +461,7 @@ impl Job<'_> {
         self.end
     }
 
-    /// See [`JobEnd::variables`].
+    /// Collects the values for [`JobEnd::variables`].
     fn variables(&self) -> BTreeMap<String, String> {
         let JobState { env, path, secrets, .. } = &self.state;
         let mut all = env.clone();
@@ -457,8 +471,8 @@ impl Job<'_> {
         all
     }
 
-    /// Masks all that is told of the job, once more where it was masked already: a later step
-    /// may have found out what is secret.
+    /// Masks all text in the job's result. Text that was already masked is masked again, because a
+    /// later step may have registered a new secret.
     fn mask(&mut self) {
         let secrets = &self.state.secrets;
         let JobResult { steps, annotations, summary, .. } = &mut self.end.result;
@@ -475,14 +489,15 @@ impl Job<'_> {
         self.log_line(&format!("##[{level}]{message}"));
     }
 
-    /// Writes to the job's own log.
+    /// Writes a line to the job-level log.
     fn log_line(&self, line: &str) {
         let line = self.state.secrets.mask(line);
         self.logs.append(JOB_LOG_STREAM, format!("{line}\n").as_bytes());
     }
 }
 
-/// Whether a secret, or else a variable, asks for `::debug::` to be shown and `runner.debug` to be set.
+/// Whether `ACTIONS_STEP_DEBUG` is `true`, which shows `::debug::` messages and sets
+/// `runner.debug`. A secret takes precedence over a variable.
 fn wants_debug(spec: &JobSpec, secrets: &BTreeMap<String, String>) -> bool {
     let vars = spec.contexts["vars"].as_object().into_iter().flatten();
     let vars = vars.filter_map(|(name, value)| Some((name, value.as_str()?)));

@@ -1,4 +1,5 @@
-//! What tells one run from another, though both build the same thing.
+//! Identifies values that differ between otherwise identical runs, such as the run ID or the commit
+//! hash. The step cache treats these values specially so that they do not cause needless misses.
 
 use std::collections::BTreeSet;
 
@@ -7,14 +8,15 @@ use steading_pipeline::job::{StepSpec, Text};
 use super::state::{JobState, is_expression};
 use crate::results::ADDRESSES;
 
-/// Members of the `github` context that differ from run to run of the same thing.
+/// Members of the `github` context that differ between runs of the same source.
 pub(super) const OF_THE_RUN: [&str; 3] = ["run_id", "run_number", "run_attempt"];
 
-/// As many letters of a commit's name as people use at least.
+/// Minimum length of an abbreviated commit hash.
 const SHORT_LETTERS: usize = 7;
 
-/// Variables of the step whose text tells one run from another, or whose value is the commit's name: the
-/// same sources are in many.
+/// Returns the names of the step's environment variables that are specific to this run. These are
+/// variables whose expression refers to the run, and variables whose value is the commit hash,
+/// since many commits share the same inputs.
 pub(super) fn variables_of_the_run(state: &JobState<'_>, step: &StepSpec) -> BTreeSet<String> {
     let layers = state.spec.env.iter().chain([&step.env]);
     let tells = |text: &Text| {
@@ -28,25 +30,27 @@ pub(super) fn variables_of_the_run(state: &JobState<'_>, step: &StepSpec) -> BTr
     };
     let found = layers.flatten().filter(|(_, text)| tells(text));
     let found = found.map(|(name, _)| name.clone());
-    // And nothing else: what `CFLAGS` says besides is for whoever reads that.
+    // The value must be only the hash. A variable such as `CFLAGS` that merely contains the hash
+    // also affects the build in other ways.
     let is_it = |value: &str| {
         value.len() >= SHORT_LETTERS && commit(state).is_some_and(|it| it.starts_with(value))
     };
     let named = state.env.iter().filter(|(_, value)| is_it(value));
-    // An action may have passed the addresses on to all steps.
+    // An action may have exported the runtime API's URLs to all later steps.
     found.chain(named.map(|(name, _)| name.clone())).chain(ADDRESSES.map(str::to_owned)).collect()
 }
 
-/// Whether a value sets something besides, as `CFLAGS` does: its program reads that, though nothing names it.
+/// Whether a value looks like command-line options, as in `CFLAGS`. Tools read such variables even
+/// if the script never mentions them.
 pub(super) fn has_options(value: &str) -> bool {
     let is_option = |word: &str| {
         word.len() > 1 && word.starts_with('-') || word.contains('=') && !word.contains("://")
     };
-    // The whole context has all kinds of words.
+    // Exclude JSON such as a serialized context, which can contain anything.
     !value.starts_with('{') && value.split_whitespace().any(is_option)
 }
 
-/// Whether a value has the commit's name in it.
+/// Whether `value` contains the abbreviated commit hash.
 pub(super) fn names_commit(state: &JobState<'_>, value: &str) -> bool {
     let short = commit(state).and_then(|commit| commit.get(..SHORT_LETTERS));
     short.is_some_and(|short| value.contains(short))

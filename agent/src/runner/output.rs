@@ -1,5 +1,5 @@
-//! The way of a step's output: commands are taken out, secrets masked, the rest
-//! logged. A cached step's kept output goes the very same way.
+//! Processes a step's output: executes workflow commands, masks secrets and logs the remaining
+//! text. The stored output of a cached step is replayed through the same code.
 
 use std::path::PathBuf;
 
@@ -13,34 +13,37 @@ use crate::logs::JobLogs;
 use crate::mask::Secrets;
 use crate::process::{OutputSink, Stream};
 
-/// Most annotations of one step; what GitHub shows of one is fewer.
+/// Maximum number of annotations per step. GitHub shows fewer than this.
 const ANNOTATIONS_MAX: usize = 100;
 
-/// Longest message of an annotation, bytes.
+/// Maximum length of an annotation's message, in bytes.
 const ANNOTATION_BYTES_MAX: usize = 16 << 10;
 
-/// Most bytes of `::set-output` and `::save-state` of one step: as much as a file of outputs may have.
+/// Maximum total size in bytes of the values that one step sets with `::set-output` and
+/// `::save-state`. It equals the size limit of the output file.
 pub(super) const OUTPUTS_BYTES_MAX: usize = 16 << 20;
 
-/// A stop token longer than this is masked, bytes: it must not be guessed from the log.
+/// A `stop-commands` token longer than this many bytes is masked, so that it cannot be read from
+/// the log.
 const STOP_TOKEN_MASKED_ABOVE: usize = 6;
 
-/// What a step said through its output, besides text.
+/// The annotations, values and errors produced by a step's workflow commands.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Said {
     pub(super) annotations: Vec<Annotation>,
-    /// `::set-output` of old.
+    /// Values from the deprecated `::set-output` command.
     pub(super) outputs: Vec<(String, String)>,
-    /// `::save-state` of old.
+    /// Values from the deprecated `::save-state` command.
     pub(super) state: Vec<(String, String)>,
-    /// `::set-env` and `::add-path` of old.
+    /// Values from the deprecated `::set-env` command. `path` holds those from `::add-path`.
     pub(super) env: Vec<(String, String)>,
     pub(super) path: Vec<String>,
-    /// Why the step fails although its processes did not.
+    /// Command errors. They fail the step even if its process succeeds.
     pub(super) errors: Vec<String>,
 }
 
-/// What an attempt's output changed that may not count.
+/// A snapshot of command processing state, used to discard the effects of an abandoned execution of
+/// the step.
 #[derive(Debug)]
 pub(super) struct Heard {
     said: Said,
@@ -50,26 +53,27 @@ pub(super) struct Heard {
     matchers: Vec<Matcher>,
 }
 
-/// Takes the output of one step.
+/// The output sink of one step.
 #[derive(Debug)]
 pub(super) struct StepOutput {
-    /// Of each stream: a command has to begin a line of its own stream.
+    /// One line splitter per stream, because a command must start a line within its own stream.
     lines: [Lines; 2],
     commands: Commands,
     log: MergedLog,
     secrets: Secrets,
     said: Said,
     step: u32,
-    /// `ACTIONS_STEP_DEBUG`.
+    /// True if `ACTIONS_STEP_DEBUG` is enabled.
     debug: bool,
-    /// `::echo::on`.
+    /// True after `::echo::on`.
     echo: bool,
-    /// `ACTIONS_ALLOW_UNSECURE_COMMANDS`, and whether that was told.
+    /// True if `ACTIONS_ALLOW_UNSECURE_COMMANDS` is enabled.
     unsecure: bool,
     unsecure_told: bool,
-    /// In `said.outputs` and `said.state`.
+    /// Total size in bytes of the names and values that commands have set.
     output_bytes: usize,
-    /// That an empty text is not masked: many may be.
+    /// True once the step has been warned about masking an empty string. The warning is shown only
+    /// once.
     warned: bool,
     problems: Problems,
 }
@@ -93,33 +97,34 @@ impl StepOutput {
         }
     }
 
-    /// Until this is said anew, the files of the workspace are in this folder, if that is there.
+    /// Sets or clears a directory that temporarily stands in for the workspace when file paths are
+    /// resolved.
     pub(super) fn works_in(&mut self, folder: Option<PathBuf>) {
         self.problems.works_in(folder);
     }
 
-    /// The same, that finds problems in the text.
+    /// Enables problem matching with the given scanner.
     #[must_use]
     pub(super) fn finding(self, problems: Problems) -> Self {
         Self { problems, ..self }
     }
 
-    /// From now on output may set variables and PATH, as long ago.
+    /// Enables or disables the deprecated `set-env` and `add-path` commands.
     pub(super) fn allow_unsecure(&mut self, allowed: bool) {
         self.unsecure = allowed;
     }
 
-    /// Writes a line of the runner's own.
+    /// Writes a runner message to the log.
     pub(super) fn line(&mut self, text: &str) {
         self.log.own_line(text);
     }
 
-    /// Writes an error of the runner's own, which is an annotation too.
+    /// Writes an error from the runner to the log, and adds it as an annotation.
     pub(super) fn error(&mut self, text: &str) {
         self.tell("error", text);
     }
 
-    /// Likewise, where nothing fails by it.
+    /// Writes a warning from the runner to the log, and adds it as an annotation.
     pub(super) fn warning(&mut self, text: &str) {
         self.tell("warning", text);
     }
@@ -130,7 +135,7 @@ impl StepOutput {
         self.annotate(Annotation { level, message, step: self.step, ..Annotation::default() });
     }
 
-    /// What was heard so far, for [`Self::take_back`].
+    /// Captures the current command processing state, for [`Self::restore`].
     pub(super) fn heard(&self) -> Heard {
         let Self { said, output_bytes, commands, echo, .. } = self;
         let (said, commands) = (said.clone(), commands.clone());
@@ -138,7 +143,8 @@ impl StepOutput {
         Heard { said, output_bytes: *output_bytes, commands, echo: *echo, matchers }
     }
 
-    /// Forgets what was heard since then. What was masked stays so.
+    /// Discards the effects of commands since the checkpoint. Masks added in the meantime stay in
+    /// effect.
     pub(super) fn take_back(&mut self, heard: Heard) {
         self.end_lines();
         let matchers;
@@ -152,7 +158,7 @@ impl StepOutput {
         self.problems.take_back(matchers);
     }
 
-    /// Lets go what waits for the end of its line.
+    /// Processes the incomplete last line of each stream.
     fn end_lines(&mut self) {
         for stream in [Stream::Out, Stream::Err] {
             let mut lines = std::mem::take(&mut self.lines[stream as usize]);
@@ -163,23 +169,25 @@ impl StepOutput {
         }
     }
 
-    /// Lets go what waits for more; returns what was said.
+    /// Flushes all buffered output and returns the results of the step's commands.
     pub(super) fn finish(mut self) -> Said {
         self.end_lines();
         self.log.finish();
-        // Now, because the step may have masked something after it had named it.
+        // Mask at the end, because the step may have registered a secret after using it in an
+        // annotation.
         for annotation in &mut self.said.annotations {
             mask_annotation(annotation, &self.secrets);
         }
         self.said
     }
 
-    /// Whether the piece was a command, of which the log shows nothing.
+    /// Logs a piece of output or executes it as a command. Returns true if the piece was a command.
     fn take(&mut self, stream: Stream, piece: Piece<'_>) -> bool {
         let (text, line) = match piece {
             Piece::Text(text) => (text, None),
             Piece::Line(line) => (line, self.commands.read(line)),
-            // Text, unless it would show what is to be masked.
+            // Treat an overlong line as text, except for `add-mask`, where logging it would reveal
+            // the secret.
             Piece::Overlong(line) => {
                 (line, self.commands.read(line).filter(|command| command.name == "add-mask"))
             }
@@ -203,8 +211,8 @@ impl StepOutput {
         true
     }
 
-    /// Masks a command that is shown before its escapes are undone: who did not mean to escape
-    /// anything may have written a secret in a way that is known, `%25` for `%` in a URL say.
+    /// Masks a command that will be displayed, before its escapes are decoded. Decoding could turn
+    /// a known form of a secret, such as its URL encoding, into a form that is not masked.
     fn mask_command(&self, command: Command, line: &str) -> Command {
         if !self.secrets.occur_in(line) {
             return command;
@@ -234,7 +242,7 @@ impl StepOutput {
                 }
             }
             "group" | "endgroup" => self.line_of(stream, &command.name, &command.data),
-            // An unset secret, say: a fork has none.
+            // This typically comes from an unset secret, as in a run for a fork.
             "add-mask" if command.data.trim().is_empty() => {
                 if !std::mem::replace(&mut self.warned, true) {
                     self.warning("add-mask: cannot mask an empty string");
@@ -327,14 +335,15 @@ impl StepOutput {
     }
 
     fn fail(&mut self, error: String) {
-        // One is enough to fail the step, and a step may go on making the same mistake.
+        // Report only the first error. One is enough to fail the step, which may repeat the same
+        // mistake many times.
         if self.said.errors.is_empty() {
             self.error(&error);
             self.said.errors.push(error);
         }
     }
 
-    /// One that a built-in action found.
+    /// Adds an annotation produced by a built-in action.
     pub(super) fn annotate_own(&mut self, annotation: Annotation) {
         self.annotate(Annotation { step: self.step, ..annotation });
     }
@@ -355,7 +364,7 @@ impl StepOutput {
             column: number("col"),
             step: self.step,
         };
-        // Before it is cut: half a secret is none that is known.
+        // Mask before truncating, because a partial secret would not be recognized.
         mask_annotation(&mut annotation, &self.secrets);
         annotation.file = annotation.file.map(|file| self.problems.in_source(&file));
         annotation.message = head(&annotation.message, ANNOTATION_BYTES_MAX).to_owned();
@@ -379,7 +388,7 @@ impl OutputSink for StepOutput {
     }
 }
 
-/// Masks what anybody wrote of it.
+/// Masks the message, title and file of an annotation.
 pub(super) fn mask_annotation(annotation: &mut Annotation, secrets: &Secrets) {
     let Annotation { message, title, file, .. } = annotation;
     for text in [Some(message), title.as_mut(), file.as_mut()].into_iter().flatten() {

@@ -1,4 +1,4 @@
-//! What a job gives to those that need it, and where it has deployed.
+//! Evaluates a job's outputs and its deployment URL.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -11,15 +11,15 @@ use steading_pipeline::job::{Annotation, Text};
 use super::state::JobState;
 use super::{Job, written};
 
-/// Most bytes of all outputs of a job: they travel in one message.
+/// Maximum total size in bytes of a job's outputs. They are sent in one message.
 const JOB_OUTPUTS_BYTES_MAX: usize = 20 << 20;
 
-/// Longest `environment.url`, bytes.
+/// Maximum length of `environment.url`, in bytes.
 const URL_BYTES_MAX: usize = 4 << 10;
 
 impl Job<'_> {
-    /// Evaluates the job's outputs. As on GitHub, one that has no value fails the job, which then
-    /// has none, and one that may hold a secret is left out.
+    /// Evaluates the job's outputs. As on GitHub, an evaluation error fails the job and discards
+    /// all outputs, and an output that may contain a secret is skipped.
     pub(super) async fn give_outputs(&mut self) {
         let values = match self.state.evaluate(values).await {
             Ok(values) => values,
@@ -35,7 +35,7 @@ impl Job<'_> {
             }
         };
         let mut bytes = 0;
-        // As there, an empty one is as good as none.
+        // As on GitHub, an empty output is omitted.
         for (name, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
             bytes += written(&value);
             let why = if self.state.secrets.occur_in(&value) {
@@ -52,8 +52,8 @@ impl Job<'_> {
         }
     }
 
-    /// Evaluates `environment.url`. Unlike on GitHub, one that has no value fails nothing: the farm
-    /// would not know what is live.
+    /// Evaluates `environment.url`. Unlike on GitHub, an evaluation error does not fail the job,
+    /// because the farm would then lose track of what is deployed.
     pub(super) async fn give_url(&mut self) {
         if self.end.conclusion != Conclusion::Success || url_of(&self.state).is_none() {
             return;
@@ -69,7 +69,7 @@ impl Job<'_> {
         self.annotate("warning", &format!("skipped `environment.url`: {why}"));
     }
 
-    /// Of the job as a whole.
+    /// Adds a job-level annotation and writes it to the job's log.
     pub(super) fn annotate(&mut self, level: &str, message: &str) {
         self.log(level, message);
         let (level, message) = (level.to_owned(), message.to_owned());

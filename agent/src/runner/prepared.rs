@@ -1,4 +1,4 @@
-//! The actions that a job uses: which ones, and their files.
+//! Finds the actions that a job uses, fetches their files and parses their metadata.
 
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -18,54 +18,54 @@ use crate::native;
 use crate::reach::open_own;
 use crate::uses::{NotHad, Pins, Where};
 
-/// Most actions that one job uses, and what they use.
+/// Maximum number of remote actions per job, including nested actions.
 const ACTIONS_MAX: usize = 200;
 
-/// Largest `action.yml`, bytes.
+/// Maximum size of an `action.yml`, in bytes.
 const METADATA_BYTES_MAX: u64 = 1 << 20;
 
-/// What an action's file is called. The first that is there counts.
+/// File names of an action's metadata, in order of precedence.
 pub(crate) const METADATA: [&str; 2] = ["action.yml", "action.yaml"];
 
-/// What will do in its place: the action is the image that this builds.
+/// File names that define a Docker action if there is no metadata file.
 const IMAGE_FILES: [&str; 2] = ["Dockerfile", "dockerfile"];
 
-/// For who names a file.
+/// Hint appended to the error when `uses` names a file instead of a directory.
 const NO_FOLDER: &str = "; a step's `uses` must name an action's directory, and a reusable \
     workflow must be called from a job's `uses`";
 
-/// An action that is here.
+/// An action that is ready to run, with its parsed metadata and the location of its files.
 #[derive(Debug)]
 pub(super) struct Prepared {
-    /// What `uses:` calls it.
+    /// The action's `uses:` reference.
     pub(super) name: String,
     pub(super) metadata: Action,
-    /// Its file, for messages.
+    /// Path of the metadata file, for messages.
     pub(super) file: String,
-    /// As steps call it.
+    /// The action's directory, as seen by steps.
     pub(super) folder: PathBuf,
-    /// None: it is part of the workspace.
+    /// `None` if the action does not come from a fetched repository, such as a local action.
     pub(super) repository: Option<Repository>,
 }
 
-/// One commit of a repository, in a folder of the job's own.
+/// One commit of an action's repository, written to a directory of the job.
 #[derive(Clone, Debug)]
 pub(super) struct Repository {
     pub(super) action: RemoteAction,
-    /// Stays here as long as the job may ask for more of it.
+    /// Keeps the tree in the local store while the job may load other actions from it.
     tree: Arc<FetchedTree>,
     folder: PathBuf,
 }
 
 impl Prepared {
-    /// Whether this program is what its files would be.
+    /// Whether the agent's own binary implements this action in place of its scripts.
     pub(super) fn is_native(&self) -> bool {
         self.folder.as_os_str().is_empty() && matches!(self.metadata.runs, Runs::Node(_))
     }
 }
 
 impl Job<'_> {
-    /// Brings the actions that the job's steps name, and those that these name.
+    /// Fetches the remote actions that the job's steps use, including nested actions.
     pub(super) async fn fetch_actions(&mut self, host: &mut Host<'_>) -> Result<(), NotHad> {
         let own = workflow::repository(self.state.spec);
         let mut level = remote_of(self.state.spec, &self.state.spec.steps, own.as_ref());
@@ -82,13 +82,13 @@ impl Job<'_> {
             }
             level = below;
         }
-        // Whoever goes deeper is told when it runs.
+        // Actions that are nested too deeply are reported when they run.
         self.find_pre();
         Ok(())
     }
 
-    /// Finds which actions have something to do before the first step, from those that do it
-    /// themselves up to those that lead to them.
+    /// Finds the actions that have a `pre` step, and then the composite actions that use them,
+    /// directly or indirectly.
     fn find_pre(&mut self) {
         loop {
             let leads = |action: &Prepared| match &action.metadata.runs {
@@ -111,11 +111,12 @@ impl Job<'_> {
         }
     }
 
-    /// Without them, the action would download what the machine has.
+    /// Adds the host's installed tools to the tool cache, so that a setup action does not download
+    /// them.
     async fn offer_tools(&self, action: &RemoteAction, host: &Host<'_>) {
         let variable = |name: &str| host.environment.get(name).cloned();
         let own = self.state.workspace.user().is_none();
-        // A person's, though the job has another one.
+        // Use the agent user's home directory, not the job's, to find installed tools.
         let home = std::env::var_os("HOME").filter(|_| own).map(PathBuf::from);
         let at = Where {
             path: variable("PATH").unwrap_or_default(),
@@ -133,7 +134,7 @@ impl Job<'_> {
         }
     }
 
-    /// The action that a step of the present scope names, brought if need be.
+    /// Returns the action that a step in the current scope refers to, fetching it if necessary.
     pub(super) async fn find(
         &mut self,
         reference: &ActionReference,
@@ -191,7 +192,8 @@ impl Job<'_> {
         let read = move || -> anyhow::Result<Option<(String, Vec<u8>)>> {
             let files = tree::load(&store, &root)?;
             let named = |name: &str| Path::new(&path).join(name).to_string_lossy().into_owned();
-            // A link that leads nowhere must not make a bare image of the action.
+            // Fall back to a Dockerfile only if there is no metadata entry at all. A dangling
+            // symlink counts as an entry.
             let is_bare = !METADATA.iter().any(|name| tree::is_at(&files, &named(name)));
             for name in METADATA.into_iter().chain(IMAGE_FILES.into_iter().filter(|_| is_bare)) {
                 let name = named(name);
@@ -215,7 +217,7 @@ impl Job<'_> {
         Ok(prepared)
     }
 
-    /// Puts a repository's files into a folder of the job's own.
+    /// Writes the files of an action's repository to a directory of the job.
     async fn bring(
         &mut self,
         action: &RemoteAction,
@@ -223,7 +225,8 @@ impl Job<'_> {
     ) -> Result<Repository, NotHad> {
         let RemoteAction { owner, repo, reference, .. } = action;
         let files = self.files_of(action, host).await?;
-        // Not by its commit: on PATH that would be in the keys of cached steps.
+        // Keep the commit out of the path. If the directory is added to PATH, the commit would end
+        // up in step cache keys.
         let inside = match action.is_of_source() {
             true => PathBuf::from("_source"),
             false => Path::new(owner).join(repo).join(reference),
@@ -238,7 +241,8 @@ impl Job<'_> {
         let put = move || -> anyhow::Result<PathBuf> {
             let options = Materialize { owner: workspace.user(), ..Materialize::WRITABLE };
             let (folder, seen) = workspace.make_action_folder(&inside)?;
-            // As on GitHub: a script that is a link knows itself by the link's name, and `docker build` gets what one leads to.
+            // Replace symlinks with copies, as on GitHub. A linked script then sees the link's name
+            // as its own, and `docker build` receives the target's content.
             let store = store.keeping();
             let tree = match tree::without_links(&tree::load(&store, &tree)?) {
                 Some(copies) => tree::save(&store, &copies)?.root,
@@ -257,7 +261,8 @@ impl Job<'_> {
         Ok(Repository { action: action.clone(), tree: Arc::new(files), folder })
     }
 
-    /// Of the action's repository. The run's own are as they came, whatever a step has checked out.
+    /// Fetches the tree of the action's repository. For the run's own repository this is the
+    /// submitted source, regardless of what steps have checked out.
     async fn files_of(
         &mut self,
         action: &RemoteAction,
@@ -293,7 +298,7 @@ impl Job<'_> {
         Ok(had.tree)
     }
 
-    /// An action in the workspace, as it is now.
+    /// Loads a local action from the current contents of the workspace.
     async fn local(&self, path: &str) -> Result<Arc<Prepared>, NotHad> {
         let workspace = self.state.workspace.clone();
         let inside = PathBuf::from(path);
@@ -333,7 +338,7 @@ impl Job<'_> {
         Some((path, if self.state.spec.hired.is_some() { action_of_forge(text) } else { text }))
     }
 
-    /// The action of a step, if it is one of those that were fetched.
+    /// Returns the step's action if it is a remote action that has already been fetched.
     pub(super) fn fetched(
         &self,
         step: &StepSpec,
@@ -347,7 +352,7 @@ impl Job<'_> {
     }
 }
 
-/// Actions of repositories that the steps name.
+/// Returns the remote actions that `steps` refer to.
 fn remote_of(
     spec: &JobSpec,
     steps: &[StepSpec],

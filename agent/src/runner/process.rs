@@ -1,4 +1,4 @@
-//! The process of a step: where and as whom it runs, and the files by which it tells its job something.
+//! Runs a step's process under the supervisor, and collects its command files afterwards.
 
 use steading_model::FailureClass;
 use tokio_util::sync::CancellationToken;
@@ -19,12 +19,12 @@ pub(super) async fn run_process(
     let cwd = state.workspace.seen().workspace.join(working_directory);
     let command = Command { argv, env, cwd, timeout: given.timeout, ..command };
     let done = run_under(state, supervisor, command, output, cancel).await;
-    // It may have installed something.
+    // The step may have installed software, so the platform fingerprint must be checked again.
     host.cache.platform.distrust();
     done
 }
 
-/// Runs a process that may tell the job something by its files.
+/// Creates the command files, runs `command` under `supervisor`, and reads the files back.
 pub(super) async fn run_under(
     state: &JobState<'_>,
     supervisor: &mut Supervisor,

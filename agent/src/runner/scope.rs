@@ -1,8 +1,8 @@
 //! A scope is the state that a list of steps shares. The list belongs to a job or to a composite
 //! action.
 //!
-//! A composite action's steps are an ordinary list in a scope of their own, so `turn.rs` runs all
-//! steps in the same way.
+//! A composite action's steps are an ordinary list in a scope of their own, so the same code runs
+//! all steps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,52 +13,53 @@ use steading_pipeline::expression::{Contexts, Object, Status, Value};
 
 use super::clock::Clock;
 
-/// How many actions may lead to a step: as many as for GitHub's runner.
+/// Limit on the nesting depth of composite actions, the same as in GitHub's runner.
 pub(super) const DEPTH_MAX: usize = 10;
 
-/// What the steps of a list have in common.
+/// The state shared by the steps of a job or of one composite action.
 #[derive(Clone, Debug)]
 pub(super) struct Scope {
     pub(super) status: Status,
     /// The `steps` context.
     pub(super) steps: Object,
-    /// Of the steps that lead here; over the job's own environment.
+    /// Variables from the enclosing composite steps. They override the job's environment.
     pub(super) env: BTreeMap<String, String>,
-    /// The shell and the folder of scripts that name none; empty in an action.
+    /// The default shell and working directory of `run` steps. Empty in a composite action.
     pub(super) defaults: (String, String),
-    /// None: they are the job's own.
+    /// The enclosing composite action, or `None` for the job's top-level steps.
     pub(super) within: Option<Within>,
 }
 
-/// Where the steps of an action stand.
+/// The composite action that a scope belongs to.
 #[derive(Clone, Debug)]
 pub(super) struct Within {
-    /// The action's file, for messages about positions in it.
+    /// The action's metadata file, for source locations in messages.
     pub(super) file: String,
-    /// Id of the job's own step that this belongs to.
+    /// ID of the enclosing top-level step.
     pub(super) step: String,
     pub(super) inputs: Value,
-    /// The action's folder, as steps call it.
+    /// The action's directory, as seen by steps.
     pub(super) folder: String,
-    /// What `$/` stands for; none in an action of the workspace, where it is as in the job's own steps.
+    /// The repository that `$/` refers to. `None` for a local action, where `$/` means the same as
+    /// in top-level steps.
     pub(super) repository: Option<RemoteAction>,
-    /// How the job went when the steps began.
+    /// The job's status when the action started.
     pub(super) job: Status,
-    /// The time of a step that leads here.
+    /// The timeout of the enclosing step, if it has one.
     pub(super) clock: Option<Clock>,
-    /// How many actions lead here.
+    /// Number of enclosing composite actions, including this one.
     pub(super) depth: usize,
 }
 
 impl Scope {
-    /// Of a job that begins.
+    /// Creates the top-level scope of a job.
     pub(super) fn new() -> Self {
         let (status, steps) = (Status::Success, Object::new());
         Self { status, steps, env: BTreeMap::new(), defaults: Default::default(), within: None }
     }
 
-    /// Puts a step into `steps`, with its outcome and conclusion once these are known. As on GitHub,
-    /// only one that somebody named.
+    /// Adds a step to the `steps` context, with its outcome and conclusion if they are known. As on
+    /// GitHub, steps with a generated ID are omitted.
     pub(super) fn note(
         &mut self,
         id: &str,
@@ -77,30 +78,32 @@ impl Scope {
         self.steps.insert(id, Value::object(step));
     }
 
-    /// Whether these are the steps of an action that began when its job was cancelled already.
+    /// Whether this scope is a composite action that started after the job was cancelled.
     pub(super) fn began_after_cancel(&self) -> bool {
         self.within.as_ref().is_some_and(|within| within.job == Status::Cancelled)
     }
 
-    /// How the job goes, as these steps know it.
+    /// The value of `job.status` for steps in this scope.
     pub(super) fn job(&self) -> Status {
         let within = self.within.as_ref().filter(|_| self.status != Status::Cancelled);
         within.map_or(self.status, |within| within.job)
     }
 
-    /// How long a step may take that has this limit of its own.
+    /// Returns the smaller of a step's own timeout and the time that remains for the enclosing
+    /// step.
     pub(super) fn time_left(&self, limit: Option<Duration>) -> Option<Duration> {
         let left = self.within.as_ref().and_then(|within| within.clock.as_ref()).map(Clock::left);
         [limit, left].into_iter().flatten().min()
     }
 
-    /// Whether the time of a step that leads here is over.
+    /// Whether the enclosing step's timeout has expired.
     pub(super) fn is_over(&self) -> bool {
         self.time_left(None).is_some_and(|left| left.is_zero())
     }
 
-    /// What the text of a `run` sees. Of a step of an action, GitHub's runner has forgotten by then
-    /// whose action it is, though `env` and `if` of the same step know.
+    /// Returns the contexts for evaluating a `run` script. In a composite action, GitHub's runner
+    /// omits `github.action_repository` and `github.action_ref` here, although the same step's
+    /// `env` and `if` can read them.
     pub(super) fn of_a_script(&self, given: &Contexts) -> Contexts {
         let mut contexts = given.clone();
         if self.within.is_some()

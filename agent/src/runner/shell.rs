@@ -1,18 +1,18 @@
-//! How a script becomes a process.
+//! Converts a step's `shell` setting into the command line that runs its script.
 
-/// What stands for the script's file in a shell's command line.
+/// Placeholder for the script's path in a shell command line.
 const SCRIPT: &str = "{0}";
 
-/// A shell that scripts are given to.
+/// The interpreter for a `run` script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Shell {
-    /// The program and its arguments; `{0}` stands for the script's file.
+    /// The program and its arguments, with `{0}` as a placeholder for the script's path.
     pub(super) template: Vec<String>,
-    /// Of the script's file, with its dot; may be empty.
+    /// Extension of the script file, including the dot. May be empty.
     pub(super) extension: &'static str,
 }
 
-/// Why a `shell:` cannot be used.
+/// An invalid `shell` setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ShellError {
     #[error(
@@ -30,22 +30,22 @@ pub(super) enum ShellError {
 }
 
 impl Shell {
-    /// The shell of a step that names none: bash where there is one, sh otherwise.
+    /// The default shell: bash if it is available, otherwise sh.
     pub(super) fn unnamed(has_bash: bool) -> Self {
         let words: &[&str] = if has_bash { &["bash", "-e", SCRIPT] } else { &["sh", "-e", SCRIPT] };
         Self::plain(words, ".sh")
     }
 
-    /// The shell that `shell:` names.
+    /// Parses a `shell` setting.
     ///
     /// # Errors
     ///
-    /// [`ShellError`]: a person has to change the pipeline.
+    /// [`ShellError`] if the setting is invalid or the shell is not available on Linux.
     pub(super) fn named(name: &str) -> Result<Self, ShellError> {
         let name = name.trim();
         match name.to_ascii_lowercase().as_str() {
             "" => Err(ShellError::Empty),
-            // Only a shell that was asked for gets pipefail: so does GitHub.
+            // As on GitHub, `pipefail` is set only if bash is selected explicitly.
             "bash" => Ok(Self::plain(
                 &["bash", "--noprofile", "--norc", "-e", "-o", "pipefail", SCRIPT],
                 ".sh",
@@ -62,7 +62,8 @@ impl Shell {
         if !line.contains(SCRIPT) {
             return Err(ShellError::NoScript(line.to_owned()));
         }
-        // To GitHub's runner it is a format of .NET.
+        // GitHub's runner treats the line as a .NET format string, where doubled braces are
+        // escapes.
         let template = words(&line.replace("{{", "{").replace("}}", "}"));
         let extension = match template.first().map(String::as_str) {
             Some("bash" | "sh") => ".sh",
@@ -79,24 +80,25 @@ impl Shell {
         Self { template, extension }
     }
 
-    /// The script as it is written to its file.
+    /// Returns the contents of the script file, including any wrapper that the shell needs.
     pub(super) fn script(&self, script: &str) -> String {
         const END: &str =
             r"if ((Test-Path -LiteralPath variable:\LASTEXITCODE)) { exit $LASTEXITCODE }";
         match self.extension {
-            // It would go on after an error, and end well; whatever its arguments are.
+            // By default PowerShell continues after an error and exits with 0. Wrap the script even
+            // for a custom command line.
             ".ps1" => format!("$ErrorActionPreference = 'stop'\n{script}\n{END}"),
             _ => script.to_owned(),
         }
     }
 
-    /// The command line with the script's file in it.
+    /// Returns the command line that runs the script at `file`.
     pub(super) fn argv(&self, file: &str) -> Vec<String> {
         self.template.iter().map(|word| word.replace(SCRIPT, file)).collect()
     }
 }
 
-/// Splits a command line at spaces; quotes keep words together, and `\"` is one that does not.
+/// Splits a command line at whitespace. Quotes group words, and `\"` is a literal quote.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut characters = line.chars().peekable();

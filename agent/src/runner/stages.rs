@@ -1,4 +1,5 @@
-//! What actions do before the job's first step and after its last one.
+//! Runs the `pre` steps of actions before a job's first step, and their `post` steps after its
+//! last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,42 +20,43 @@ use super::turn::{Place, Turn, given, name_of, timeout_of};
 use super::{Host, JOB_ANNOTATIONS_MAX, JOB_SUMMARY_BYTES_MAX, Job};
 use crate::uses::NotHad;
 
-/// What is known of stages that are yet to come.
+/// Bookkeeping for a job's pre and post steps.
 #[derive(Debug, Default)]
 pub(super) struct Stages {
-    /// What each action keeps for its own later stages.
+    /// The state that each action has saved for its later stages, by step path.
     state: BTreeMap<Vec<usize>, BTreeMap<String, String>>,
-    /// In the order in which they were noted: the last one runs first.
+    /// Pending post steps in registration order. They run in reverse order.
     posts: Vec<Post>,
-    /// Whose end was noted: once is enough.
+    /// Paths of the steps whose post step is registered. Each is registered only once.
     noted: BTreeSet<Vec<usize>>,
-    /// The number of the next stage that gets a place.
+    /// Log stream index of the next pre or post step.
     next: u32,
-    /// Counts what was noted so far.
+    /// Logical clock that orders the registrations.
     clock: u64,
-    /// Of the step that this is about, when it began to run beside others.
+    /// In a background step's copy, the value of `clock` when the step started.
     began: Option<u64>,
 }
 
-/// A stage after the last step.
+/// A pending post step.
 #[derive(Debug)]
 struct Post {
-    /// When it was noted, or its step began that ran beside others.
+    /// Logical time at which the post step was registered, or at which its background step started.
     at: u64,
     path: Vec<usize>,
     step: StepSpec,
     action: Arc<Prepared>,
-    /// Of a step of an action.
+    /// The scope to restore, if the step belongs to a composite action.
     scope: Option<Scope>,
 }
 
 impl Stages {
-    /// `is_one`: there was one already, of the job's containers.
+    /// Creates an empty list. `has_container_setup` is true if container setup has used the first
+    /// pre-step index.
     pub(super) fn behind(is_one: bool) -> Self {
         Self { next: FIRST_STAGES_FROM + u32::from(is_one), ..Self::default() }
     }
 
-    /// Takes what is known of one step, which runs beside others.
+    /// Moves the entries of step `index` into a new value, for running that step in the background.
     pub(super) fn take(&mut self, index: u32) -> Self {
         let is_its = |path: &Vec<usize>| path.first() == Some(&(index as usize));
         let state = std::mem::take(&mut self.state).into_iter();
@@ -68,7 +70,7 @@ impl Stages {
         Self { state, posts, noted, next, clock, began: Some(clock) }
     }
 
-    /// Adds it again, with what is new.
+    /// Merges back the entries of a finished background step.
     pub(super) fn give_back(&mut self, of_step: Self) {
         self.state.extend(of_step.state);
         self.posts.extend(of_step.posts);
@@ -76,7 +78,7 @@ impl Stages {
         self.noted.extend(of_step.noted);
     }
 
-    /// Notes that the action of the step has begun, and so has an end.
+    /// Registers the post step of an action that has started, if the action has one.
     pub(super) fn note(
         &mut self,
         place: &Place,
@@ -89,7 +91,8 @@ impl Stages {
         }
         let scope = scope.within.is_some().then(|| scope.clone());
         if !self.noted.insert(place.path.clone()) {
-            // What it sees when it does its work is what its end sees.
+            // The pre step has already registered it. The post step must see the scope of the main
+            // step.
             let noted = self.posts.iter_mut().find(|post| post.path == place.path);
             noted.into_iter().for_each(|post| post.scope = scope.clone());
             return;
@@ -100,7 +103,7 @@ impl Stages {
         self.posts.push(Post { at, path, step, action, scope });
     }
 
-    /// The steps of the action at this place have ended: what ends behind them sees all of them.
+    /// Updates the post steps of a finished composite action with its final `steps` context.
     pub(super) fn settle(&mut self, place: &Place, steps: &Object) {
         let of_it = |post: &&mut Post| {
             post.path.len() == place.path.len() + 1 && post.path.starts_with(&place.path)
@@ -110,7 +113,7 @@ impl Stages {
         }
     }
 
-    /// What the action kept, as variables.
+    /// Returns the action's saved state as `STATE_*` environment variables.
     pub(super) fn state_of(&self, place: &Place) -> Vec<(String, String)> {
         let kept = self.state.get(&place.path).into_iter().flatten();
         kept.map(|(name, value)| (format!("STATE_{name}"), value.clone())).collect()
@@ -128,7 +131,7 @@ impl Stages {
         Place { index, path }
     }
 
-    /// Takes the posts of the job's step whose action began last.
+    /// Removes and returns the post steps of the top-level step that registered most recently.
     fn last(&mut self) -> Vec<Post> {
         let first = |post: &Post| post.path.first().copied();
         let mut steps: Vec<Option<usize>> = Vec::new();
@@ -139,14 +142,15 @@ impl Stages {
         }
         let Some(last) = steps.pop() else { return Vec::new() };
         let mut posts: Vec<Post> = self.posts.extract_if(.., |post| first(post) == last).collect();
-        // Within an action it is the order of its steps, whichever had its say before the first.
+        // Within a composite action, use step order, even if a pre step registered its post step
+        // earlier.
         posts.sort_by(|one, other| one.path.cmp(&other.path));
         posts
     }
 }
 
 impl Job<'_> {
-    /// Runs what actions do before the first step.
+    /// Runs the pre steps of all actions.
     pub(super) async fn run_pre(&mut self, host: &mut Host<'_>) {
         let spec = self.state.spec;
         let own = super::workflow::repository(spec);
@@ -166,7 +170,7 @@ impl Job<'_> {
         }
     }
 
-    /// Runs what actions do after the last one, the last action first.
+    /// Runs the post steps of all actions, in reverse order.
     pub(super) async fn run_post(&mut self, host: &mut Host<'_>) {
         self.stages.next = STAGES_FROM;
         loop {
@@ -194,7 +198,7 @@ impl Job<'_> {
         }
     }
 
-    /// What failed and may is no failure.
+    /// Turns a failure into a success if the step has `continue-on-error`.
     async fn forgiven(&mut self, place: &Place, step: &StepSpec, mut end: StepEnd) -> StepEnd {
         if end.outcome == Conclusion::Failure && self.continues(place, step).await {
             end.outcome = Conclusion::Success;
@@ -250,7 +254,8 @@ impl Job<'_> {
         let file = (stages.post.as_deref().unwrap_or_default(), stages.post_if.as_ref());
         let outer = self.state.scope.clone();
         if let Some(mut scope) = scope {
-            // Conditions ask how the job went, and the time of the steps is over by now.
+            // Post conditions see the job's status, and the composite step's timeout does not
+            // apply.
             scope.within.iter_mut().for_each(|it| (it.job, it.clock) = (outer.status, None));
             self.state.scope = Scope { status: outer.status, ..scope };
         }
@@ -259,7 +264,7 @@ impl Job<'_> {
         self.or_refused(place, end)
     }
 
-    /// Runs one stage of an action, unless its condition is against it.
+    /// Runs an action's pre or post stage if its condition holds.
     async fn stage(
         &mut self,
         place: &Place,
@@ -317,7 +322,8 @@ impl Job<'_> {
 }
 
 impl StepEnd {
-    /// Adds how another file of the same stage went. What failed stays so.
+    /// Merges the result of a nested action's pre or post step into this combined result. A failure
+    /// is never overwritten.
     fn add(&mut self, end: Self) {
         let worse = match end.outcome {
             Conclusion::Failure | Conclusion::Cancelled => self.outcome != Conclusion::Failure,
@@ -331,7 +337,7 @@ impl StepEnd {
         self.tell(&end.summary, end.said.annotations);
     }
 
-    /// Adds what another part of the step tells, as far as the job could tell it.
+    /// Appends a nested step's summary and annotations, within the per-job limits.
     pub(super) fn tell(&mut self, summary: &str, annotations: Vec<Annotation>) {
         if self.summary.len() + summary.len() < JOB_SUMMARY_BYTES_MAX {
             super::summary::add(&mut self.summary, summary);

@@ -1,4 +1,5 @@
-//! What a job knows while its steps run: contexts, environment, how it goes.
+//! The mutable state of a running job (contexts, environment and status), and expression evaluation
+//! against that state.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use crate::cached::History;
 use crate::mask::Secrets;
 use crate::workspace::{EVENT_FILE, Workspace};
 
-/// Members of the `github` context that become GITHUB_ variables.
+/// Members of the `github` context that are exported as `GITHUB_*` variables.
 const GITHUB_VARIABLES: [&str; 31] = [
     "action",
     "action_path",
@@ -53,16 +54,17 @@ const GITHUB_VARIABLES: [&str; 31] = [
     "workflow_sha",
 ];
 
-/// What decides whether something runs.
+/// The condition that decides whether a step or stage runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Condition<'t> {
-    /// `if`: `success()` unless it asks for the status itself.
+    /// A step's `if`. It implies `success()` unless it calls a status function.
     Step(Option<&'t Text>),
-    /// `pre-if` and `post-if` of an action: whatever happened, unless it asks.
+    /// An action's `pre-if` or `post-if`. It holds for any job status unless it calls a status
+    /// function.
     Stage(Option<&'t Text>),
 }
 
-/// Why a text of the pipeline has no value. The step fails with it.
+/// An expression in the workflow could not be evaluated. The error fails the step.
 #[derive(Debug, thiserror::Error)]
 #[error("{file}:{line}:{column}: {message}")]
 pub(super) struct TextError {
@@ -72,48 +74,52 @@ pub(super) struct TextError {
     message: String,
 }
 
-/// The knowledge of one job.
+/// The state that a job's steps read and modify.
 #[derive(Debug)]
 pub(super) struct JobState<'a> {
     pub(super) spec: &'a JobSpec,
     pub(super) workspace: &'a Workspace,
     pub(super) secrets: Secrets,
-    /// Of the steps that are run now.
+    /// The scope of the steps that are currently running.
     pub(super) scope: Scope,
-    /// Of the workflow, the job and GITHUB_ENV.
+    /// Variables from the workflow's and job's `env`, and from `GITHUB_ENV`.
     pub(super) env: BTreeMap<String, String>,
-    /// How steps ask for identity tokens. Apart from `env`, which cached steps get.
+    /// Variables for requesting OIDC tokens. They are kept out of `env`, which cached steps
+    /// receive.
     pub(super) identity: Vec<(String, String)>,
-    /// What GITHUB_PATH put in front, first comes first.
+    /// Directories added through `GITHUB_PATH`, in search order.
     pub(super) path: Vec<String>,
-    /// Which steps wrote into the workspace, and when they began.
+    /// Which steps wrote to the workspace, and when they started.
     pub(super) history: History,
-    /// Where in the workspace the run's source was checked out last.
+    /// Directory of the most recent checkout of the run's source, relative to the workspace.
     pub(super) source_at: PathBuf,
-    /// The artifacts that its steps have downloaded.
+    /// Root digests of the artifacts that the job has downloaded.
     pub(super) downloaded: Vec<steading_model::Digest>,
     pub(super) contexts: Contexts,
     pub(super) github: Object,
-    /// What the `job` context says besides its status: the job's containers.
+    /// The `job` context without `status`: the job's containers and workflow identity.
     pub(super) around: Object,
     pub(super) hashes: Mutex<Hashes>,
-    /// Where built-in actions work. What a thread began, it brings to its end.
+    /// Tracks the blocking tasks of built-in actions. These tasks cannot be aborted, so a cancelled
+    /// step waits for them.
     pub(super) threads: TaskTracker,
-    /// The agent leaves, or has lost the lease: what is ended then is not undone.
+    /// Cancelled when the agent shuts down or loses the lease. Work that is interrupted by this
+    /// signal is not rolled back.
     pub(super) stop: tokio_util::sync::CancellationToken,
-    /// What steps left that the job is yet to be told; none: it is the job's own.
+    /// In a background step's copy, the effects to apply to the job later. `None` in the job's own
+    /// state.
     pub(super) told: Option<Vec<Effects>>,
 }
 
-/// What `hashFiles` gave while one thing is evaluated. Large trees take their time, so that is
-/// found out between two evaluations, where a thread may block.
+/// The `hashFiles` results for one evaluation. Hashing a large tree is slow, so it runs on a
+/// blocking thread, after which the expression is evaluated again.
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
     known: BTreeMap<Vec<String>, Result<String, String>>,
     wanted: Option<Vec<String>>,
 }
 
-/// How the expression functions of a step see the world.
+/// Provides the status functions and `hashFiles` to a step's expressions.
 struct StepWorld<'a> {
     status: Status,
     began_after_cancel: bool,
@@ -140,7 +146,7 @@ impl World for StepWorld<'_> {
 }
 
 impl<'a> JobState<'a> {
-    /// The state before the first step, without the job's `env`.
+    /// Creates the state before the first step. The job's `env` is not evaluated yet.
     pub(super) fn new(
         spec: &'a JobSpec,
         workspace: &'a Workspace,
@@ -168,12 +174,12 @@ impl<'a> JobState<'a> {
         github.insert("workspace", Value::string(path_text(&workspace.seen().workspace)));
         github.insert("event_path", Value::string(path_text(&workspace.shared_file(EVENT_FILE))));
         github.insert("job", Value::string(spec.key.as_str()));
-        // Never a person's own login, which may do more.
+        // Use only the job's secret, never the user's own login, which may have more permissions.
         let token =
             secret_values.iter().find(|(name, _)| name.eq_ignore_ascii_case("GITHUB_TOKEN"));
         let token = token.map_or("", |(_, value)| value.as_str());
         github.insert("token", Value::string(token));
-        // A step sets these in its copy, which then need not grow.
+        // Insert placeholders, so that each step's copy of the context does not have to grow.
         for of_a_step in ["action"].into_iter().chain(FILES.map(|(_, member, _)| member)) {
             github.insert(of_a_step, Value::Null);
         }
@@ -198,7 +204,7 @@ impl<'a> JobState<'a> {
         }
     }
 
-    /// Work of a built-in action that blocks.
+    /// Runs blocking work for a built-in action on a worker thread that `threads` tracks.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -211,8 +217,8 @@ impl<'a> JobState<'a> {
         .await
     }
 
-    /// Evaluates something: as often as it asks for the hashes of more files. Whatever may call
-    /// `hashFiles` has to go this way.
+    /// Runs `evaluate`, and runs it again each time that it needs a new `hashFiles` result. Every
+    /// evaluation that may call `hashFiles` must go through this method.
     pub(super) async fn evaluate<T>(&self, evaluate: impl Fn(&Self) -> T) -> T {
         *self.hashes.lock() = Hashes::default();
         loop {
@@ -232,13 +238,14 @@ impl<'a> JobState<'a> {
         }
     }
 
-    /// Evaluates the job's own `env`, one layer after the other.
+    /// Evaluates the workflow's and the job's `env`, in that order.
     pub(super) fn job_env(&self) -> Result<BTreeMap<String, String>, TextError> {
         let mut layers = self.spec.env.iter();
         layers.try_fold(BTreeMap::new(), |env, layer| self.with_layer(env, layer, ""))
     }
 
-    /// The environment of a step: the job's, that of the steps that lead to it, and its own.
+    /// Evaluates a step's environment: the job's variables, then those of enclosing composite
+    /// steps, then the step's own `layer`.
     pub(super) fn step_env(
         &self,
         layer: &EnvLayer,
@@ -249,7 +256,7 @@ impl<'a> JobState<'a> {
         self.with_layer(env, layer, id)
     }
 
-    /// Evaluates what all of the job's steps begin with: its `env`, then `defaults.run`.
+    /// Evaluates the job's `env`, and then its `defaults.run`.
     pub(super) async fn begin(&mut self) -> Result<(), TextError> {
         self.env = self.evaluate(Self::job_env).await?;
         let default = |text: &Option<Text>| match text {
@@ -271,7 +278,7 @@ impl<'a> JobState<'a> {
         if layer.is_empty() {
             return Ok(env);
         }
-        // Within a layer, values see the layers before it and not each other.
+        // Values can refer to earlier layers, but not to other values in the same layer.
         let contexts = layer
             .iter()
             .any(|(name, text)| is_expression(name) || is_expression(&text.value))
@@ -285,7 +292,8 @@ impl<'a> JobState<'a> {
         Ok(env)
     }
 
-    /// An entry of an `env` or `with`: several, where its name is `${{ insert }}`.
+    /// Evaluates one entry of `env` or `with`. An entry named `${{ insert }}` expands to several
+    /// entries.
     pub(super) fn entries(
         &self,
         name: &str,
@@ -299,7 +307,7 @@ impl<'a> JobState<'a> {
             .map_err(|error| self.error(text, &error.to_string()))
     }
 
-    /// All contexts, as the step `id` sees them with this environment.
+    /// Builds the expression contexts for step `id` with the environment `env`.
     pub(super) fn contexts(&self, env: &BTreeMap<String, String>, id: &str) -> Contexts {
         let mut contexts = self.contexts.clone();
         let mut variables = Object::case_sensitive();
@@ -329,12 +337,12 @@ impl<'a> JobState<'a> {
         contexts
     }
 
-    /// Id of the job's own step that `id` is, or belongs to.
+    /// Returns the ID of the enclosing top-level step, or `id` outside a composite action.
     pub(super) fn step_id<'i>(&'i self, id: &'i str) -> &'i str {
         self.scope.within.as_ref().map_or(id, |within| &within.step)
     }
 
-    /// The value of a text as a string.
+    /// Evaluates the expressions in `text` to a string. A mapping or list is an error.
     pub(super) fn text(&self, text: &Text, contexts: &Contexts) -> Result<String, TextError> {
         if !is_expression(&text.value) {
             return Ok(text.value.clone());
@@ -351,13 +359,13 @@ impl<'a> JobState<'a> {
         }
     }
 
-    /// The value of a text.
+    /// Evaluates the expressions in `text` to a value of any type.
     pub(super) fn value(&self, text: &Text, contexts: &Contexts) -> Result<Value, TextError> {
         expression::interpolate(&text.value, contexts, &self.world(self.scope.status))
             .map_err(|error| self.error(text, &error.to_string()))
     }
 
-    /// Whether the condition lets something run, were the job in `status`.
+    /// Evaluates `condition` as if the job had the given `status`.
     pub(super) fn condition(
         &self,
         condition: Condition<'_>,
@@ -380,7 +388,7 @@ impl<'a> JobState<'a> {
         holds.map_err(|error| self.error(text, &error.to_string()))
     }
 
-    /// An error at the place of a text.
+    /// Creates an error that points to the source location of `text`.
     pub(super) fn error(&self, text: &Text, message: &str) -> TextError {
         TextError {
             file: self.scope.within.as_ref().map_or(&self.spec.file, |w| &w.file).clone(),
@@ -390,7 +398,7 @@ impl<'a> JobState<'a> {
         }
     }
 
-    /// What GITHUB_ variables a step gets.
+    /// Returns the `GITHUB_*` environment variables for step `id`.
     pub(super) fn github_variables(&self, id: &str) -> Vec<(String, String)> {
         let mut variables = Vec::with_capacity(GITHUB_VARIABLES.len() + FILES.len() + 4);
         for name in GITHUB_VARIABLES {
@@ -413,7 +421,8 @@ impl<'a> JobState<'a> {
             variables.push(("GITHUB_ACTION_PATH".to_owned(), within.folder.clone()));
         }
         variables.push(("GITHUB_ACTIONS".to_owned(), "true".to_owned()));
-        // Forgejo has each under its own name too, and Gitea some.
+        // Forgejo also exports every variable with its own prefix. Gitea does so for only some of
+        // them.
         if let Some(forge) = self.spec.hired.as_ref().map(|it| it.forge.to_uppercase()) {
             let is_file = |name: &str| FILES.iter().any(|file| file.0 == name);
             let has = |name: &str| forge == "FORGEJO" || is_file(name) || name == "GITHUB_RUN_ID";
@@ -424,12 +433,12 @@ impl<'a> JobState<'a> {
         variables
     }
 
-    /// How the next step calls one of its command files.
+    /// Path of one of the next step's command files, as seen by the step.
     fn step_file(&self, name: &str) -> String {
         path_text(&self.workspace.shared_file(&self.workspace.step_file(name)))
     }
 
-    /// A file that is named absolutely gets the name that the run's source has for it.
+    /// Rewrites an absolute file path in an annotation to be relative to the run's source.
     pub(super) fn name_from_source(&self, Annotation { file, .. }: &mut Annotation) {
         let workspace = &self.workspace.seen().workspace;
         let tops = [&workspace.join(&self.source_at), workspace];
@@ -437,7 +446,7 @@ impl<'a> JobState<'a> {
         *file = within.map(|it| it.display().to_string()).or(file.take());
     }
 
-    /// A member of the `github` context that is a text, and not empty.
+    /// Returns a member of the `github` context if it is a non-empty string.
     pub(super) fn github_member(&self, name: &str) -> Option<String> {
         match self.github.get(name) {
             Some(Value::String(text)) if !text.is_empty() => Some(text.to_string()),
@@ -445,14 +454,14 @@ impl<'a> JobState<'a> {
         }
     }
 
-    /// Takes over what a step left for those after it.
+    /// Applies a step's environment and PATH changes for later steps.
     pub(super) fn apply(&mut self, effects: &Effects) {
         self.env.extend(effects.env.iter().cloned());
         effects.prepend_to(&mut self.path);
         self.told.iter_mut().for_each(|told| told.push(effects.clone()));
     }
 
-    /// Records how a step ended.
+    /// Records a step's result in the `steps` context and updates the status.
     pub(super) fn ended(
         &mut self,
         id: &str,
@@ -464,7 +473,7 @@ impl<'a> JobState<'a> {
         self.concluded(conclusion);
     }
 
-    /// The same for what is no step that others could name.
+    /// Updates the status without adding to the `steps` context, as for pre and post steps.
     pub(super) fn concluded(&mut self, conclusion: Conclusion) {
         if conclusion == Conclusion::Failure && self.scope.status == Status::Success {
             self.scope.status = Status::Failure;

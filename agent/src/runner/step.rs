@@ -1,4 +1,4 @@
-//! One step: what it is given, how it is executed, what comes back.
+//! Executes a single script or action stage, and applies its effects to the job's state.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -24,8 +24,8 @@ use crate::cached::SideEffects;
 use crate::cached::in_any_run;
 use crate::process::Exit;
 
-/// Executes a step whose `if` said yes, or a stage of its action, and applies what that left to
-/// the state.
+/// Executes a step whose condition holds, or one stage of its action. Applies the resulting effects
+/// to `state`.
 pub(super) async fn execute(
     state: &mut JobState<'_>,
     host: &mut Host<'_>,
@@ -41,7 +41,8 @@ pub(super) async fn execute(
     if end.outcome == Conclusion::Failure {
         match end.exit.filter(|exit| !exit.succeeded()) {
             None => output.error(&end.message),
-            // No annotation: whoever shows those says how the step ended.
+            // Log the error without an annotation, because views that show annotations also show
+            // the step's result.
             Some(_) if end.is_plain_exit => {
                 output.line(&format!("{PROCESS_FAILED} {}.", end.message));
             }
@@ -128,9 +129,12 @@ async fn begin_processes(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
     }
 }
 
-/// Tells what a step runs from what others do: see [`crate::cached::History`]. Of values that
-/// are secret, or differ from run to run, only the names count, also where they stand in `parts`.
-/// None in a job without a cached step: nobody else asks who wrote what.
+/// Computes a fingerprint that identifies this step in the workspace's write history. See
+/// [`crate::cached::History`].
+///
+/// Secret and run-specific values contribute only their names, including where they appear in
+/// `parts`. Returns `None` if the job has no cached step, because only the step cache uses the
+/// history.
 fn mark_of<'a>(
     state: &JobState<'_>,
     given: &Given<'_>,
@@ -165,7 +169,8 @@ fn mark_of<'a>(
     Some(*hasher.finalize().as_bytes())
 }
 
-/// Applies what the step left. The one place for executed and for cached steps.
+/// Applies a step's effects to the job's state and to the step's result. Executed steps and cache
+/// hits both use this function.
 fn settle(state: &mut JobState<'_>, end: &mut StepEnd, mut effects: Effects) {
     effects.add_unsecure(std::mem::take(&mut end.said.env), std::mem::take(&mut end.said.path));
     state.apply(&effects);
@@ -190,7 +195,7 @@ fn evaluate_script(
     let default = state.spec.default_shell.as_ref().map(|name| (name, default_shell.clone()));
     let named = own.into_iter().chain(default).find(|(_, value)| !value.trim().is_empty());
     let shell = match named {
-        // With `pipefail`, as by the runners of Forgejo and Gitea.
+        // The Forgejo and Gitea runners default to bash with `pipefail`.
         None if has_bash && state.spec.hired.is_some() => {
             Shell::named("bash").map_err(|it| it.to_string())?
         }
@@ -203,7 +208,7 @@ fn evaluate_script(
     Ok(Script { text: text(script)?.replace("\r\n", "\n"), shell, working_directory })
 }
 
-/// By their names in small letters.
+/// Evaluates a step's `with` inputs, keyed by lowercase name.
 fn evaluate_with(
     state: &JobState<'_>,
     contexts: &Contexts,
@@ -213,7 +218,7 @@ fn evaluate_with(
     Ok(values.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect())
 }
 
-/// The entries of a `with`, in their order.
+/// Evaluates a step's `with` inputs, keeping their original case and order.
 pub(super) fn as_written(
     state: &JobState<'_>,
     contexts: &Contexts,
@@ -230,7 +235,8 @@ async fn run_script(work: Work<'_, '_, '_>, script: &Script) -> Executed {
     let Work { state, host, .. } = &work;
     let name = state.workspace.script_file(&crate::process::script_name(script.shell.extension));
     let (shell, text) = (&script.shell.template, script.shell.script(&script.text));
-    // An engine starts its processes anew, and the runners of other forges ignore no signal.
+    // Ignore SIGPIPE only where GitHub's runner would. A container engine starts processes with
+    // default signal handling, and other forges' runners ignore no signals.
     let text = match host.containers.steps.is_none() && state.spec.hired.is_none() {
         true => crate::process::script_file(shell, &text),
         false => crate::process::with_traps(shell, &text, crate::process::ENDS_AT_INT),

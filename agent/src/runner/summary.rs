@@ -1,8 +1,11 @@
-//! A job's summary is one text. GitHub renders that of each step alone, so none may run into the next.
+//! Concatenates step summaries into one Markdown document per job.
+//!
+//! GitHub renders each step's summary separately, so the markup of one summary must not affect the
+//! next.
 
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
 
-/// What a step wrote, with an end to its last line, and to a fence of code that it left open.
+/// Terminates a step's summary: ends its last line, and closes any open code fence.
 pub(super) fn closed(mut text: String) -> String {
     if !text.is_empty() && !text.ends_with('\n') {
         text.push('\n');
@@ -22,7 +25,8 @@ pub(super) fn closed(mut text: String) -> String {
     text
 }
 
-/// Adds one that is [`closed`], behind an empty line: else a sentence would be a row of the table before it.
+/// Appends a [`terminated`] summary after a blank line. Without the blank line, its first sentence
+/// could become a row of a preceding table.
 pub(super) fn add(all: &mut String, next: &str) {
     if !all.is_empty() && !next.is_empty() {
         all.push('\n');
@@ -44,7 +48,7 @@ mod tests {
             ("````\n```\n~~~~\n```` a\n", "````\n"),
             ("~~~\n~~~~\n", ""),
             ("  ```\nb\n", "```\n"),
-            // It ends with the list.
+            // A fence inside a list item ends with the list.
             ("- a\n  ```\n  b\n", ""),
             ("- ```\n  b\n  ```\n", ""),
             ("```a``` is code\n    ```\n", ""),

@@ -1,4 +1,5 @@
-//! One step's turn: its `if`, its work, and what the steps after it see of it.
+//! Controls one step: evaluates its `if`, runs it with timeout and cancellation handling, applies
+//! `continue-on-error`, and records the outcome for later steps.
 
 use std::time::Duration;
 
@@ -20,23 +21,23 @@ use crate::native;
 use crate::process::Exit;
 use crate::uses::NotHad;
 
-/// Longest name of a step that is shown, bytes.
+/// Maximum length of a step's display name, in bytes.
 const STEP_NAME_BYTES_MAX: usize = 200;
 
-/// Longest `timeout-minutes` that is counted, minutes: a year is for ever.
+/// Upper limit for `timeout-minutes`. Larger values are clamped to one year.
 const TIMEOUT_MINUTES_MAX: f64 = 525_600.0;
 
-/// Where something runs.
+/// The position of a step within its job, including any composite action nesting.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// Its log stream, and its position in what the job shows.
+    /// Index of the step's log stream, and of its entry in the job's list of steps.
     pub(super) index: u32,
-    /// Positions of the job's step, of the step in its action, and so on.
+    /// Index of the top-level step, followed by the index within each nested composite action.
     pub(super) path: Vec<usize>,
 }
 
 impl Place {
-    /// A step of an action that runs here.
+    /// Returns the position of a step of the composite action that runs at this position.
     pub(super) fn inner(&self, position: usize) -> Self {
         let path = self.path.iter().copied().chain([position]).collect();
         Self { index: self.index, path }
@@ -47,34 +48,35 @@ impl Place {
     }
 }
 
-/// How a step's turn went.
+/// The result of running or skipping one step.
 #[derive(Debug)]
 pub(super) struct Turn {
     pub(super) name: String,
     pub(super) end: StepEnd,
-    /// After `continue-on-error`.
+    /// The result after applying `continue-on-error`.
     pub(super) conclusion: Conclusion,
-    /// It made its list of steps fail.
+    /// True if this step changed the status of its job or composite action to failure.
     pub(super) breaks: bool,
-    /// Its `if` has no value.
+    /// True if the step's `if` could not be evaluated.
     pub(super) undecided: bool,
 }
 
 impl Turn {
-    /// Of what nobody forgives, and whose `if` was not in doubt.
+    /// Creates a result whose conclusion equals its outcome and whose `if` was valid.
     pub(super) fn of(name: String, end: StepEnd, breaks: bool) -> Self {
         Self { name, conclusion: end.outcome, end, breaks, undecided: false }
     }
 }
 
-/// What a step's `env` and `if` have come to.
+/// The result of evaluating a step's `env` and `if`.
 pub(super) struct Decided<'s> {
     name: String,
-    /// The outer error is that of the `env`; none: it is skipped.
+    /// The outer error comes from `env` and the inner error from `if`. `None` means that the step
+    /// is skipped.
     decision: Result<Result<Option<Limited<'s>>, String>, String>,
 }
 
-/// What a step that runs is given, and why it has no time limit although it names one.
+/// A step that will run, with the error from evaluating its `timeout-minutes`, if any.
 type Limited<'s> = (Given<'s>, Option<String>);
 
 impl Decided<'_> {
@@ -84,7 +86,7 @@ impl Decided<'_> {
 }
 
 impl Job<'_> {
-    /// Runs one step of the present scope, or skips it.
+    /// Runs or skips one step of the current scope.
     pub(super) async fn turn(
         &mut self,
         place: &Place,
@@ -95,7 +97,8 @@ impl Job<'_> {
         self.follow(place, step, decided, host).await
     }
 
-    /// Asks whether the step runs, and with what. `was_to_run`: its `if` has said so, which stands but for a cancel.
+    /// Evaluates the step's `env`, `if` and timeout. If `was_to_run` is true, `if` has already
+    /// passed and is evaluated again only if the job has been cancelled.
     pub(super) async fn decide<'s>(&mut self, step: &'s StepSpec, was_to_run: bool) -> Decided<'s> {
         self.notice_cancel();
         let runs = was_to_run && self.state.scope.status != Status::Cancelled;
@@ -123,7 +126,7 @@ impl Job<'_> {
             .await
     }
 
-    /// Does as it was decided.
+    /// Runs, skips or fails the step according to the decision, and records its outcome.
     pub(super) async fn follow(
         &mut self,
         place: &Place,
@@ -151,9 +154,9 @@ impl Job<'_> {
         };
         end.stands = self.stands(&end);
         let mut conclusion = end.outcome;
-        // As on GitHub, only a step that began is forgiven.
+        // As on GitHub, `continue-on-error` applies only to a step that started.
         if conclusion == Conclusion::Failure && began && step.continue_on_error.is_some() {
-            // It may ask for its own outputs.
+            // The `continue-on-error` expression may refer to the step's own outputs.
             self.state.scope.note(&step.id, &end.outputs, None);
             if self.continues(place, step).await {
                 conclusion = Conclusion::Success;
@@ -165,7 +168,8 @@ impl Job<'_> {
         Turn { name, end, conclusion, breaks, undecided }
     }
 
-    /// Whether the step's failure is to be ignored; not where that cannot be told.
+    /// Evaluates the step's `continue-on-error`. An evaluation error produces a warning and counts
+    /// as false.
     pub(super) async fn continues(&mut self, place: &Place, step: &StepSpec) -> bool {
         let continues = self.state.evaluate(|state| continues(state, step)).await;
         continues.unwrap_or_else(|error| {
@@ -194,8 +198,8 @@ impl Job<'_> {
         }
     }
 
-    /// Executes what is one process, or one built-in action. After a cancel it goes on where
-    /// `condition` says so.
+    /// Executes a single process or built-in action, and handles cancellation and the job's
+    /// timeout. If the job is cancelled, the step continues only if `condition` still holds.
     pub(super) async fn leaf(
         &mut self,
         place: &Place,
@@ -208,7 +212,7 @@ impl Job<'_> {
             return end_of(Exit { cancelled: true, ..Exit::default() }, None);
         }
         let output = self.output(place.index);
-        // Asked before it runs: while it does, its state is in use.
+        // Evaluate this in advance, because the running step borrows the state.
         let survives = |state: &JobState<'_>| {
             state.condition(condition, Status::Cancelled, &given.contexts).unwrap_or(false)
         };
@@ -224,7 +228,7 @@ impl Job<'_> {
                 end = &mut work => return end,
                 () = self.signals.stop.cancelled(), if !leaving => {
                     leaving = true;
-                    // If it is gone, the work says so.
+                    // Ignore the error. If the supervisor is gone, the step reports that.
                     let _ = lease.hurry().await;
                     cancel.cancel();
                 }
@@ -236,7 +240,8 @@ impl Job<'_> {
                     }
                 }
                 () = self.clock.over(), if !cancel.is_cancelled() => {
-                    // The job's own time, or the window after a cancel.
+                    // Either the job's timeout or the grace period after a cancellation has
+                    // expired.
                     if self.clock.cancelled || !survives_cancel {
                         cancel.cancel();
                     }
@@ -246,7 +251,7 @@ impl Job<'_> {
         }
     }
 
-    /// From now on, conditions see that the job is cancelled.
+    /// Checks for a cancellation or job timeout, and updates the status that conditions see.
     pub(super) fn notice_cancel(&mut self) {
         if self.signals.cancel.is_cancelled() {
             self.clock.cancel(false);
@@ -255,13 +260,14 @@ impl Job<'_> {
             self.clock.cancel(true);
         }
         let is_ended = self.ends.as_ref().is_some_and(CancellationToken::is_cancelled);
-        // An action that was begun for a cancelled job, to clean up, does all its steps.
+        // A composite action that started after the cancellation is doing cleanup, so all of its
+        // steps run.
         if is_ended || self.clock.cancelled && !self.state.scope.began_after_cancel() {
             self.state.scope.status = Status::Cancelled;
         }
     }
 
-    /// The end of what could not begin.
+    /// Logs `message` and returns the failed result of a step that could not start.
     pub(super) fn refused(&self, place: &Place, class: FailureClass, message: String) -> StepEnd {
         let mut output = self.output(place.index);
         output.error(&message);
@@ -269,19 +275,19 @@ impl Job<'_> {
         StepEnd { said, ..StepEnd::failed(class, message) }
     }
 
-    /// The end of what may not have begun.
+    /// Converts a setup error into a failed step.
     pub(super) fn or_refused(&self, place: &Place, done: Result<StepEnd, NotHad>) -> StepEnd {
         done.unwrap_or_else(|NotHad { message, class, .. }| self.refused(place, class, message))
     }
 
-    /// Warns of something that nothing fails by.
+    /// Adds a warning to the step's log and to the job's annotations.
     pub(super) fn warn(&mut self, place: &Place, message: &str) {
         let mut output = self.output(place.index);
         output.warning(message);
         self.tell_job(place.index, "", output.finish().annotations);
     }
 
-    /// Writes a line of the runner's own.
+    /// Writes a runner message to the step's log.
     pub(super) fn say(&self, place: &Place, line: &str) {
         let mut output = self.output(place.index);
         line.lines().for_each(|line| output.line(line));
@@ -289,21 +295,23 @@ impl Job<'_> {
     }
 }
 
-/// Evaluates what the step is given, before its `if`, which sees its `env`.
+/// Evaluates the step's `env` and builds its contexts. This comes before `if`, which can read
+/// `env`.
 pub(super) fn given<'s>(state: &JobState<'_>, step: &'s StepSpec) -> Result<Given<'s>, String> {
     let env = state.step_env(&step.env, &step.id).map_err(|error| error.to_string())?;
     let contexts = state.contexts(&env, &step.id);
     Ok(Given { step, env, contexts, timeout: None })
 }
 
-/// Asks the step's `if`. None: it does not run.
+/// Evaluates the step's `if`. Returns `None` if the step is skipped.
 fn decide<'s>(state: &JobState<'_>, given: Given<'s>) -> Result<Option<Given<'s>>, String> {
     let condition = Condition::Step(given.step.condition.as_ref());
     let run = state.condition(condition, state.scope.status, &given.contexts);
     Ok(run.map_err(|error| error.to_string())?.then_some(given))
 }
 
-/// Of a step whose `env` has no value. As on GitHub that fails an action only if the step is to run, and a job always.
+/// Whether a step whose `env` failed to evaluate is skipped instead of failed. As on GitHub, this
+/// applies only inside a composite action, when the step's condition is false.
 pub(super) fn is_skipped_in_any_case(
     state: &JobState<'_>,
     step: &StepSpec,
@@ -314,8 +322,8 @@ pub(super) fn is_skipped_in_any_case(
     state.scope.within.is_some() && matches!(runs, Ok(false))
 }
 
-/// Adds the time limit of a step that runs, and says why that has no value. As on GitHub the step runs
-/// then all the same.
+/// Evaluates the timeout of a step that will run. As on GitHub, the step still runs if its
+/// `timeout-minutes` is invalid, and the error is returned alongside.
 fn limit<'s>(state: &JobState<'_>, given: Given<'s>) -> Limited<'s> {
     let timeout = timeout_of(state, given.step.timeout_minutes.as_ref(), &given.contexts);
     let (timeout, problem) = match timeout {
@@ -328,7 +336,7 @@ fn limit<'s>(state: &JobState<'_>, given: Given<'s>) -> Limited<'s> {
 fn continues(state: &JobState<'_>, step: &StepSpec) -> Result<bool, TextError> {
     let Some(text) = &step.continue_on_error else { return Ok(false) };
     let env = state.step_env(&step.env, &step.id).unwrap_or_default();
-    // The runners of Forgejo and Gitea take a text, too.
+    // The Forgejo and Gitea runners also accept a string result.
     let takes_text = !is_expression(&text.value) || state.spec.hired.is_some();
     match state.value(text, &state.contexts(&env, &step.id))? {
         Value::Bool(continues) => Ok(continues),
@@ -361,7 +369,7 @@ pub(super) fn name_of(state: &JobState<'_>, step: &StepSpec, given: Option<&Give
     name
 }
 
-/// A step's own `timeout-minutes`.
+/// Evaluates a step's `timeout-minutes`.
 pub(super) fn timeout_of(
     state: &JobState<'_>,
     text: Option<&Text>,
@@ -379,7 +387,7 @@ pub(super) fn timeout_of(
         Some(minutes) if minutes > 0.0 => {
             Ok(Some(Duration::from_secs_f64(minutes.min(TIMEOUT_MINUTES_MAX) * 60.0)))
         }
-        // GitHub takes 0 as none.
+        // On GitHub, 0 means no timeout.
         Some(0.0) => Ok(None),
         _ => Err(state
             .error(

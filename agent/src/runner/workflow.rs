@@ -1,4 +1,8 @@
-//! Which workflow a job is written in, as the `job` context tells it and as `$/` means it: in a called one `github` speaks of the caller.
+//! Identifies the workflow file that defines a job, for the `job` context and for `$/` action
+//! references.
+//!
+//! The `github` context cannot be used for this, because in a reusable workflow it describes the
+//! caller.
 
 use steading_pipeline::Locked;
 use steading_pipeline::action::{ActionReference, RemoteAction};
@@ -6,8 +10,10 @@ use steading_pipeline::expression::{Object, Value};
 use steading_pipeline::job::JobSpec;
 use steading_proto::v1;
 
-/// Adds that to the context. Of another repository's the commit is known only where it is written: else the tag
-/// or branch stands for it, by which a checkout finds it, too.
+/// Adds the workflow's identity to the `job` context.
+///
+/// For a workflow in another repository, the commit is known only if the reference names one.
+/// Otherwise `workflow_sha` holds the tag or branch, which also works for a checkout.
 pub(super) fn named(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object {
     let github = |name: &str| github(spec, name).to_owned();
     let (repository, path, at, sha) = match of_others(spec) {
@@ -16,7 +22,8 @@ pub(super) fn named(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object
         }
         None => (github("repository"), spec.file.clone(), github("ref"), github("workflow_sha")),
     };
-    // No check of a forge has it; as there, no other attempt of a job does.
+    // There is no real check run. The lease epoch is used because, like a check run ID, it differs
+    // for each job attempt.
     job.insert("check_run_id", Value::Number(lease.epoch as f64));
     job.insert("workflow_ref", Value::string(format!("{repository}/{path}@{at}")));
     job.insert("workflow_sha", Value::string(sha));
@@ -25,7 +32,8 @@ pub(super) fn named(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object
     job
 }
 
-/// The repository that `$/` means in the job's own steps. None in a forge's job, which has no source: there it is the workspace.
+/// Returns the repository that `$/` refers to in the job's top-level steps. Returns `None` for a
+/// job from a forge's CI, which has no source, so `$/` refers to the workspace.
 pub(super) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
     match of_others(spec) {
         _ if spec.hired.is_some() => None,
@@ -34,14 +42,16 @@ pub(super) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
     }
 }
 
-/// The action of a repository that a step means; `within`: what `$/` does there.
+/// Resolves a step's action reference to a remote action, if it is one. `within` is the repository
+/// that `$/` refers to.
 pub(super) fn meant(
     spec: &JobSpec,
     reference: &ActionReference,
     within: Option<&RemoteAction>,
 ) -> Option<RemoteAction> {
     match reference {
-        // Who names the workflow's own repository means what is locked, and `$/` does not: they need two names.
+        // An explicit reference to the workflow's own repository uses the locked commit, while `$/`
+        // does not. Substitute the commit to keep the two names distinct.
         ActionReference::Remote(it) => {
             let commit = spec
                 .locked
@@ -57,7 +67,8 @@ pub(super) fn meant(
     }
 }
 
-/// The commits that such an action has to be one of. No lock file can have the commit that it is in.
+/// Returns the lock file entries that apply to `action`. None apply to the workflow's own
+/// repository, because a lock file cannot contain the hash of its own commit.
 pub(super) fn locked<'a>(spec: &'a JobSpec, action: &RemoteAction) -> Option<&'a Locked> {
     spec.locked.as_ref().filter(|_| !is_own(spec, action))
 }
@@ -70,7 +81,7 @@ fn github<'a>(spec: &'a JobSpec, name: &str) -> &'a str {
     spec.contexts["github"][name].as_str().unwrap_or_default()
 }
 
-/// The job's workflow where it is another repository's.
+/// Returns the reference of the job's workflow if the workflow is in another repository.
 fn of_others(spec: &JobSpec) -> Option<RemoteAction> {
     spec.file.parse().ok().filter(|_| !steading_pipeline::is_yaml(&spec.file))
 }

@@ -1,4 +1,5 @@
-//! One attempt at a job, from the acknowledged accept to the report.
+//! Runs one attempt of a job, from the coordinator's acknowledgement of the lease to the final
+//! report.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -41,18 +42,21 @@ use crate::supervisor::Supervisor;
 use crate::tools::own_server;
 use crate::workspace::Workspace;
 
-/// How long a report waits for the last log bytes, milliseconds. They are in the
-/// result as well, so nothing is lost by not waiting longer.
+/// How long a report waits for live log streaming to finish, in milliseconds. The result also
+/// contains the logs, so nothing is lost after the timeout.
 const LOG_WAIT_MS: u64 = 5_000;
 
-/// The same where the attempt is given back, milliseconds: its machine may be about to go.
+/// How long to wait for live log streaming when returning a job, in milliseconds. The wait is
+/// shorter because the machine may be about to shut down.
 const LEFT_LOG_WAIT_MS: u64 = 1_500;
 
-/// Runs the offered job and reports it. Ends early, and silently, where the lease is
-/// refused; but a job that had ended by then is reported, for the record.
+/// Runs the offered job and reports its result.
 ///
-/// A panic ends the attempt and nothing else: its processes are killed, its place is replaced,
-/// and the job is given back as one that the agent lost.
+/// If the lease is revoked, the attempt ends without a report. A job that had already finished is
+/// still reported, for the record.
+///
+/// A panic affects only this attempt. Its processes are killed, its slot is replaced, and the job
+/// is returned with the class `AgentLost`.
 pub(super) async fn attempt(agent: Arc<Agent>, held: Arc<Held>, offer: v1::Offer) {
     let mut work = Box::pin(work(&agent, &held, offer));
     let ended = poll_fn(|context| {
@@ -86,7 +90,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
         biased;
         () = held.refused.cancelled() => return agent.held.remove(&held.lease),
         () = held.left() => return give_back(agent, held, FailureClass::Preempted).await,
-        // Not begun, so there is nothing to end.
+        // The job has not started, so there is nothing to stop.
         () = held.signals.cancel.cancelled() => return give_back(agent, held, FailureClass::Preempted).await,
         taken = async { agent.ready.cancelled().await; held.line_up(agent.slots.take()).await } => taken,
     };
@@ -99,7 +103,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
         held.signals.unrepeatable.cancel();
     }
     if !held.begin() {
-        // Given back meanwhile, together with others.
+        // The job was already returned in a batch with other unstarted jobs.
         place.give();
         return agent.held.remove(&held.lease);
     }
@@ -119,7 +123,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     let mut end = execute(agent, held, &mut place, (offer, &blobs), &logs).await;
     drop(running);
     steps_ended(&end.counts);
-    // Said after its last step, it comes too late.
+    // Ignore a stop request that arrived after the job had succeeded.
     let ended_for = held.ended_for().filter(|_| end.conclusion != Conclusion::Success);
     end = match ended_for {
         Some(why) => {
@@ -130,10 +134,10 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     end.result.waited = waited;
     agent.look_for_room().await;
     if agent.lacks_room() {
-        // What is told of the job needs the room more than what it leaves.
+        // Delete the job's files first, to free space for its logs and result.
         clean(agent, &mut place).await;
     }
-    // No step has failed, whose log would say it.
+    // In these cases no step's log explains the failure, so write the reason to the job's log.
     let is_late =
         (end.conclusion, end.class) == (Conclusion::Cancelled, Some(FailureClass::Timeout));
     if ended_for.is_some() || is_late || end.lost && !end.message.is_empty() {
@@ -144,7 +148,8 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     let (mut place, has_log) = (Some(place), !logs.lengths().is_empty());
     let went_well = end.conclusion == Conclusion::Success;
     let clear = async {
-        // The next job need not wait for the report, unless that may cancel it.
+        // After a success, release the slot without waiting for the report. The report of a failure
+        // may cancel the next job.
         if went_well {
             *held.slot.lock() = None;
             vacate(agent, &mut place).await;
@@ -157,7 +162,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
             agent.held.remove(&held.lease);
         } else if !refused && (leaving || end.lost) {
             let class = if leaving { FailureClass::Preempted } else { FailureClass::AgentLost };
-            // Only who holds the lease may send the end of the log.
+            // Finish streaming the log first, because appending to it requires the lease.
             let wait = Duration::from_millis(LEFT_LOG_WAIT_MS);
             let _ = tokio::time::timeout(wait, shipping.join_next()).await;
             give_back(agent, held, class).await;
@@ -181,7 +186,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     vacate(agent, &mut place).await;
 }
 
-/// Runs the job's steps; when this returns, all of its processes are gone.
+/// Runs the job. All of its processes are gone when this function returns.
 async fn execute(
     agent: &Arc<Agent>,
     held: &Arc<Held>,
@@ -193,7 +198,8 @@ async fn execute(
         Ok(job) => job.at_home(&agent.config.images),
         Err((class, message)) => return JobEnd::failed(class, message),
     };
-    // Behind `dyn`: the compiler's proof that all of an attempt is `Send` would go beyond its depth.
+    // The futures are boxed as `dyn`, because proving that the whole attempt is `Send` would exceed
+    // the compiler's recursion limit.
     let Some(spec) = job.spec.hired.clone().filter(|hired| hired.idle_ms.is_none()) else {
         return execute_job(agent, held, place, job, logs).boxed().await;
     };
@@ -212,7 +218,7 @@ async fn execute_job(
     mut job: Job,
     logs: &JobLogs,
 ) -> JobEnd {
-    // Until its processes are gone.
+    // Hold the port reservation until the job's processes are gone.
     let _turn = match take_turn((agent, held), &mut job, logs).await {
         Ok(turn) => turn,
         Err(end) => return *end,
@@ -283,18 +289,20 @@ async fn execute_job(
         end.result.annotations.extend(warn_of_servers(&job.spec, pid).await);
     }
     let contained = containers.steps.is_some();
-    // Else these make more of what goes then.
+    // Kill the job's processes first, so that they cannot create more containers during the
+    // cleanup.
     end.lost |= !end_processes(agent, place, logs).await;
-    // Nothing runs there that a lease would hold.
+    // Detach the supervisor from the lease, because the job has no processes left in it.
     held.supervised_by(None).await;
     Box::pin(containers.stop(&workspace)).await;
-    // Whatever became of its processes, its time is over.
+    // A job that timed out is reported as such, even if its supervisor was lost.
     end.lost &= end.class != Some(FailureClass::Timeout);
     if contained {
-        // Its processes saw the folders, though none of the machine's did.
+        // Processes in the container had access to the job's directories, even if no host process
+        // did.
         place.unseen = false;
     }
-    // On a full disk they have to go, or nothing could be told of the job.
+    // On a full disk, the files must be deleted to make room for the job's result.
     let may_keep = agent.config.keeps_failed && !agent.lacks_room();
     if may_keep && end.conclusion == Conclusion::Failure && !end.lost {
         let left = (workspace.seen().clone(), std::mem::take(&mut end.variables));
@@ -303,7 +311,7 @@ async fn execute_job(
     end
 }
 
-/// Runs the job's steps. What they leave running goes on.
+/// Runs the job's steps. Processes that the steps leave behind keep running.
 async fn run_steps(
     agent: &Agent,
     held: &Held,
@@ -363,7 +371,8 @@ async fn run_steps(
         guard: &guard,
     };
     let progress = |step: v1::StepProgress| agent.tell_step(held, step);
-    // Both are found by the time that they are needed.
+    // Locate Node.js and hash the platform's tools in the background, so that both are ready when a
+    // step needs them.
     let look_for_node = async {
         if job.spec.steps.iter().any(|step| step.label() == Some(ACTIONS_LABEL)) {
             let _ = agent.library.node(&path, user.is_some()).await;
@@ -392,7 +401,7 @@ async fn run_steps(
     end
 }
 
-/// The place's supervisor, started unless it is there.
+/// Returns the slot's supervisor, starting it if necessary.
 fn supervisor<'p>(
     agent: &Agent,
     place: &'p mut Place<'_>,
@@ -404,8 +413,8 @@ fn supervisor<'p>(
     place.supervisor(|| Supervisor::start(&agent.config.program, &marks, &confinement))
 }
 
-/// Makes a place ready while the first job is still on its way. What fails here fails again, and
-/// is said, where a job needs it.
+/// Prepares a slot while the first job is still being scheduled. Errors are ignored here; they
+/// recur and are reported when a job needs the slot.
 pub(super) async fn make_ready(agent: Arc<Agent>, ready: DropGuard) {
     let Some(mut place) = agent.slots.take().await else { return };
     let (root, user) = (agent.home.slot(place.index), agent.config.user.of_slot(place.index));
@@ -435,13 +444,13 @@ pub(super) async fn make_ready(agent: Arc<Agent>, ready: DropGuard) {
 }
 
 impl Agent {
-    /// Nothing of earlier jobs has a port or a name that the next one wants.
+    /// Removes the containers of earlier jobs, whose ports or names the next job may need.
     pub(super) async fn sweep_containers(&self) {
         self.containers.begin().await;
     }
 }
 
-/// The folders of the job, made unless they are there, and placed in what its steps see.
+/// Creates the job's directories if necessary, and chooses their paths in the steps' mount view.
 async fn workspace(agent: &Agent, place: &mut Place<'_>, job: &Job) -> Result<Workspace, JobEnd> {
     let (root, user) = (agent.home.slot(place.index), agent.config.user.of_slot(place.index));
     let made = match place.workspace.take() {
@@ -450,7 +459,7 @@ async fn workspace(agent: &Agent, place: &mut Place<'_>, job: &Job) -> Result<Wo
     };
     let made = made.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
     let workspace = made.map_err(|error| {
-        // Another slot may do: this one is not given back.
+        // Retire this slot. Another slot may work.
         place.spoil();
         let message = format!("cannot create the workspace: {error}");
         JobEnd::lost(message)
@@ -459,8 +468,8 @@ async fn workspace(agent: &Agent, place: &mut Place<'_>, job: &Job) -> Result<Wo
     Ok(agent.sight.place(agent, workspace, &job.spec, &job.blobs).await)
 }
 
-/// Kills what the job left, and says so in its log, as GitHub's runner does. False where the
-/// supervisor itself was lost.
+/// Kills the processes that the job left running, and lists them in its log as GitHub's runner
+/// does. Returns false if the supervisor was lost.
 async fn end_processes(agent: &Agent, place: &mut Place<'_>, logs: &JobLogs) -> bool {
     let left = match place.end_job().await {
         Ok(left) => left,
@@ -497,7 +506,7 @@ async fn end_processes(agent: &Agent, place: &mut Place<'_>, logs: &JobLogs) -> 
     true
 }
 
-/// Ends what a slot's supervisor left when it was killed itself. False where something stays.
+/// Kills the processes that a lost supervisor left behind. Returns false if some survive.
 async fn end_leftovers(agent: &Agent, slot: u32) -> bool {
     let ended = agent.marks(slot).end().await;
     if let Err(pids) = &ended {

@@ -19,7 +19,7 @@ use super::Agent;
 use super::slots::Place;
 use crate::workspace::{Left, Workspace};
 
-/// Removes what the job left. What cannot be removed is seen to by [`vacate`].
+/// Deletes the job's files. If that fails, [`release_slot`] handles the remaining files later.
 pub(super) async fn clean(agent: &Agent, place: &mut Place<'_>) {
     let Some(workspace) = place.workspace.clone().filter(|_| !place.is_spoiled()) else { return };
     match blocking(move || workspace.clear()).await {
@@ -31,25 +31,27 @@ pub(super) async fn clean(agent: &Agent, place: &mut Place<'_>) {
             tracing::warn!(%panicked, slot = place.index, "cannot remove the job's files")
         }
     }
-    // There may be room now.
+    // The deletion may have freed enough space to accept jobs again.
     agent.look_for_room().await;
 }
 
-/// Clears the place and gives it to whoever waits for it; one that cannot be cleared is replaced.
+/// Cleans the slot and makes it available to the next job. A slot that cannot be cleaned is
+/// replaced.
 pub(super) async fn vacate(agent: &Agent, place: &mut Option<Place<'_>>) {
     let Some(mut place) = place.take() else { return };
     let (slot, spoiled, unseen) = (place.index, place.is_spoiled(), place.unseen);
     let (root, user) = (agent.home.slot(slot), agent.config.user.of_slot(slot));
     let (workspace, apart) = (place.workspace.take(), std::mem::take(&mut place.apart));
     let is_bare = !place.may_be_mounted_over();
-    // Where nothing has to go, another thread would only make the next job wait for a processor, twice.
+    // If nothing needs deleting, stay on this thread. Switching threads would make the next job
+    // wait for a CPU core twice.
     let plain = workspace.as_ref().filter(|_| is_bare && !spoiled && (apart || unseen));
     place.workspace = plain.and_then(|it| it.create_again(Left::Stays).ok());
     if place.workspace.is_some() {
         return place.give();
     }
     let clear = move || match workspace {
-        // As far as that can be done; nobody works there again.
+        // The slot will not be reused, so this deletion is best effort.
         _ if spoiled => remove_tree(&root).map(|()| None),
         Some(workspace) if is_bare && unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
         Some(workspace) if is_bare && apart => workspace.create_again(Left::Goes).map(Some),

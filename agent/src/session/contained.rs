@@ -1,4 +1,5 @@
-//! What jobs have containers for, around their steps.
+//! Starts a job's containers before its steps, collects service logs afterwards, and monitors the
+//! container engine.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,33 +32,35 @@ use crate::uses::{NotHad, Pins};
 use crate::view::View;
 use crate::workspace::Workspace;
 
-/// Where the job finds an engine of its own, among the files that it shares with the agent.
+/// File name of the private engine's socket in the job's shared directory.
 const SOCKET: &str = "docker.sock";
 
-/// What GitHub calls the start of a job's containers.
+/// GitHub's name for the stage that starts a job's containers.
 const STAGE: &str = "Initialize containers";
 
-/// Where the machine's engine listens, if there is one: by no link, for it is shown something else.
+/// The socket of the machine's engine. The path contains no symlink, because the private engine's
+/// socket is mounted over it.
 const MACHINES_SOCKET: &str = "/run/docker.sock";
 
-/// The last slot whose user has others for containers: no agent has as many.
+/// The slot index used to test whether private engines work. It is the last index with subordinate
+/// user IDs, and no agent has that many slots.
 const BESIDE: u32 = SUBORDINATE_SLOTS - 1;
 
-/// How long the start of a job's containers may go on that nobody wants any more.
+/// How long container startup may continue after the job was cancelled or timed out.
 const LATE_MAX: Duration = Duration::from_secs(10);
 
-/// How long the engine may take to tell what the services of a job said that did not fail.
+/// Timeout for collecting the service logs of a job that did not fail.
 const TOLD_MAX: Duration = Duration::from_secs(10);
 
-/// So long after a step has failed its engine is blamed at most, milliseconds: it may have gone later.
+/// An engine outage is blamed only for a step that failed within this many milliseconds. An older
+/// failure may have preceded the outage.
 const BLAMED_MS: u64 = 15_000;
 
-/// How often it is seen whether the machine's engine is back, and tried again whether jobs can have
-/// some of their own.
+/// Retry intervals for reconnecting to the machine's engine and for testing private engines.
 const LOOK: Duration = Duration::from_secs(1);
 const TRY_AGAIN: Duration = Duration::from_secs(60);
 
-/// What the job may have containers from. `lease`: of its supervisor.
+/// Sets up the job's access to a container engine. `lease` belongs to the job's supervisor.
 pub(super) async fn containers(
     agent: &Agent,
     (of, slot, share): (v1::Lease, u32, Option<Share>),
@@ -78,11 +81,12 @@ pub(super) async fn containers(
     containers.with_own(own_spec(agent, (slot, user), socket, view, Some(lease)).await?).await
 }
 
-/// What the job's processes see: its own engine is also where others look for the machine's.
+/// Returns the job's mount view. If the job has a private engine, its socket is also mounted at the
+/// standard Docker socket path.
 pub(super) fn view_of(agent: &Agent, workspace: &Workspace) -> Option<View> {
     let view = workspace.view();
     let has_own = agent.config.containers == ContainersSetting::OfJob && workspace.user().is_some();
-    // Docker makes a folder there for whoever wants to mount what is not there.
+    // The path may be a directory, because Docker creates one when a mount source is missing.
     if !has_own || Path::new(MACHINES_SOCKET).is_dir() {
         return view;
     }
@@ -103,9 +107,10 @@ async fn own_spec(
     let (folder, programs) = (agent.home.engine(slot), agent.containers.programs());
     let made = programs.clone();
     blocking(move || fs::create_dir_all(made)).await.map_err(io::Error::other)??;
-    // Another folder of the job's may hide what is above them.
+    // Mount these directories explicitly, because another of the job's mounts may hide their
+    // parents.
     view.folders.extend([(folder.clone(), ENGINE_PLACE.into()), (programs.clone(), programs)]);
-    // Its user is root there.
+    // The engine runs as root in its namespace, so the job's home entry does not apply.
     view.home = None;
     Ok(OwnSpec {
         folder,
@@ -121,18 +126,20 @@ async fn own_spec(
 }
 
 impl Agent {
-    /// Takes no jobs while these would find no engine. On a person's own machine most want none.
+    /// Stops the agent from accepting jobs while no container engine is available. This does not
+    /// apply to a developer's machine, where most jobs need no engine.
     pub(super) async fn watch_engine(&self) -> Infallible {
         match self.config.containers {
             ContainersSetting::OfMachine if self.keeps_room() => loop {
-                // Nobody asks one that is not wanted: that would start it.
+                // Wait for a job to report the outage. Polling would start a socket-activated
+                // engine that no job needs.
                 let why = self.containers.missed().await;
                 self.room.keeps_out(Some(why));
                 while !self.containers.answers().await {
                     tokio::time::sleep(LOOK).await;
                 }
                 self.room.keeps_out(None);
-                // It has what jobs could not remove meanwhile.
+                // Remove the containers that jobs could not remove during the outage.
                 self.sweep_containers().await;
             },
             ContainersSetting::OfJob => {
@@ -147,7 +154,7 @@ impl Agent {
         std::future::pending().await
     }
 
-    /// Finds out whether jobs can have engines of their own here, by starting one beside them.
+    /// Tests whether private engines work on this machine, by starting one in an unused slot.
     async fn try_engine(&self) -> io::Result<()> {
         let Some((user, _)) = self.config.user.of_slot(BESIDE) else { return Ok(()) };
         let view = View { job: self.config.data_dir.clone(), ..View::default() };
@@ -159,7 +166,8 @@ impl Agent {
     }
 }
 
-/// What tells the steps on the machine of it.
+/// Returns the environment variables that point steps on the host to the job's private engine, if
+/// it has one.
 pub(super) fn own_engine(
     containers: &JobContainers,
     workspace: &Workspace,
@@ -170,8 +178,8 @@ pub(super) fn own_engine(
     engine.into_iter().chain([builder]).filter(|_| containers.has_own())
 }
 
-/// Starts the containers that the job wants, and gives its folders to whom its steps run as. That is
-/// a stage of its own, as on GitHub.
+/// Starts the job's containers, and makes the steps' user the owner of the job's directories. As on
+/// GitHub, this appears as a separate stage of the job.
 pub(super) async fn begin(
     (agent, held): (&Agent, &Held),
     job: &mut Job,
@@ -183,7 +191,8 @@ pub(super) async fn begin(
     if job.spec.container.is_none() && job.spec.services.is_empty() {
         return (workspace, Ok(()));
     }
-    // From here on it counts, or a job could be tried without end that takes its engine along.
+    // From here on the attempt counts as started. Otherwise a job that crashes its engine would be
+    // retried forever.
     let running = agent.begin_stage(held, STAGE.to_owned(), Status::Running);
     let (began, limit) = (Instant::now(), Duration::from_millis(job.spec.timeout_ms));
     let unwanted = async || {
@@ -202,7 +211,8 @@ pub(super) async fn begin(
         let wanted = WantedByJob { is_machine: job.is_machine, ..wanted };
         Box::pin(containers.start(&wanted, &workspace, &say, unwanted())).await
     };
-    // What it has made by then it removes again, unless its engine hangs.
+    // After a cancellation, give startup time to finish so that its containers can be removed. Give
+    // up if the engine hangs.
     let late = async {
         unwanted().await;
         tokio::time::sleep(LATE_MAX).await;
@@ -242,7 +252,8 @@ pub(super) async fn begin(
     };
     let stage = agent.end_stage(held, running, &end);
     let has_place = job.spec.container.is_none() || containers.steps.is_some();
-    // Else a cancel would wait for actions that nobody runs.
+    // Skip the steps unless one of them can run after a cancellation. Otherwise the cancellation
+    // would wait for the download of unused actions.
     let may_clean_up = job.spec.steps.iter().any(minds_status)
         && !held.signals.stop.is_cancelled()
         && containers.may_be_used();
@@ -259,7 +270,7 @@ pub(super) async fn begin(
             return (workspace, Err(end));
         }
     }
-    // Its steps have what is left.
+    // The time spent here counts against the job's timeout.
     (job.before.spent, job.before.stage) = (began.elapsed(), Some(stage));
     if containers.steps.is_none() {
         return (workspace, Ok(()));
@@ -274,13 +285,15 @@ pub(super) async fn begin(
     }
 }
 
-/// Whether the step may run in a job that was cancelled. Who only says such a word is asked in vain.
+/// Whether the step's condition may let it run in a cancelled job. This is a text search; a false
+/// match only costs an evaluation of the condition.
 fn minds_status(step: &StepSpec) -> bool {
     let text = step.condition.as_ref().map(|it| it.value.to_lowercase()).unwrap_or_default();
     ["always", "cancelled", "failure", "success"].iter().any(|function| text.contains(function))
 }
 
-/// A job that failed while its engine was away is not to blame.
+/// Adds an engine outage to the message of a failed job, and classifies the failure as an
+/// infrastructure failure if another agent may succeed.
 pub(super) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEnd) {
     let failed = end.result.steps.iter().find(|it| it.conclusion == Conclusion::Failure.as_str());
     let is_recent = failed.is_none_or(|it| now_ms().saturating_sub(it.finished_ms) <= BLAMED_MS);
@@ -297,8 +310,10 @@ pub(super) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEn
     }
 }
 
-/// Shows the end of what the services said, as GitHub does after every job.
-/// A job that has passed is not held up for that: until it is reported, it may have to run again.
+/// Appends the end of each service's log to the job's log, as GitHub does.
+///
+/// A successful job waits only briefly, because it could be rerun if the agent is lost before the
+/// report.
 pub(super) async fn tell_services(
     held: &Held,
     containers: &JobContainers,

@@ -19,7 +19,7 @@
 //! - The job has a deployment environment, so the next attempt may have to roll back a rollout.
 //! - The job has `continue-on-error`, so the run would continue without the job's outputs.
 //!
-//! `report.rs` bounds the time for such a report. After that time, the job is returned anyway.
+//! The time for such a report is limited. After that time, the job is returned anyway.
 
 use std::time::Duration;
 
@@ -32,29 +32,29 @@ use super::held::Held;
 use super::{Agent, Identity};
 use crate::config::LEAVE_WINDOW_MS_DEFAULT;
 
-/// What a window needs at its end, milliseconds: three seconds between TERM and KILL, and
-/// the calls that give the leases back.
+/// Time reserved at the end of the shutdown window, in milliseconds. It covers the three seconds
+/// between SIGTERM and SIGKILL, and the calls that release the leases.
 const RESERVE_MS: u64 = 5_000;
 
-/// Longest that the coordinators are asked to take back what was not started,
-/// milliseconds. After that those leases end by themselves.
+/// Timeout for returning unstarted jobs, in milliseconds. After the timeout, their leases are left
+/// to expire.
 const HAND_BACK_MS_MAX: u64 = 10_000;
 
-/// What the agent knows of its own end.
+/// The agent's shutdown and drain state.
 #[derive(Debug, Default)]
 pub(super) struct Departure {
     identity: watch::Sender<Option<Identity>>,
-    /// What the coordinator wants; none: that the agent works.
+    /// The coordinator's drain request, if there is one.
     order: watch::Sender<Option<Order>>,
     leaving: CancellationToken,
-    /// Set by a preemption notice: the machine goes away whatever the agent does.
+    /// Cancelled by a preemption notice, after which the machine stops regardless of running jobs.
     pub(super) preempted: CancellationToken,
 }
 
-/// Somebody wants the agent empty.
+/// A request from the coordinator to drain this agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Order {
-    /// None: what runs may take as long as it takes.
+    /// When running jobs must be stopped. With `None`, they may run to completion.
     by: Option<Instant>,
 }
 
@@ -65,23 +65,23 @@ impl Departure {
 }
 
 impl Agent {
-    /// Whether it takes no more offers.
+    /// Whether the agent is shutting down or draining, and therefore declines offers.
     pub(super) fn is_leaving(&self) -> bool {
         self.departure.leaving.is_cancelled() || self.departure.order.borrow().is_some()
     }
 
-    /// Waits until that is so.
+    /// Waits until the agent starts shutting down or draining.
     pub(super) async fn until_leaving(&self) {
         let mut orders = self.departure.order.subscribe();
         self.departure.leaving.run_until_cancelled(orders.wait_for(Option::is_some)).await;
     }
 
-    /// Whether it is to be empty, and its machine stays.
+    /// Whether the agent is draining but not shutting down.
     pub(super) fn is_only_drained(&self) -> bool {
         self.is_leaving() && !self.departure.leaving.is_cancelled()
     }
 
-    /// The coordinator wants the agent empty, or no longer does.
+    /// Records or clears the coordinator's drain request.
     pub(super) fn ordered(&self, empty: Option<v1::Empty>) {
         let wanted = empty.filter(|empty| empty.wanted);
         let order = wanted.map(|empty| Order {
@@ -94,8 +94,8 @@ impl Agent {
         });
     }
 
-    /// Waits for a notice, or for an order, and makes the agent empty. After a notice it
-    /// ends with `stop`.
+    /// Carries out drain requests until `leave` is cancelled. Then moves all jobs off the agent and
+    /// cancels `stop`.
     pub(super) async fn depart(&self, leave: &CancellationToken, stop: &CancellationToken) {
         let mut orders = self.departure.order.subscribe();
         loop {
@@ -142,7 +142,7 @@ impl Agent {
         self.held.emptied().await;
     }
 
-    /// Gives back what has not begun, in one call.
+    /// Returns all unstarted jobs to the coordinator in one call.
     async fn hand_back(&self, window: Option<Duration>, preempted: bool) {
         let identity = *self.departure.identity.borrow();
         let Some(Identity { agent_id, incarnation }) = identity else {
@@ -174,13 +174,13 @@ impl Agent {
             Err(_) => tracing::warn!("no coordinator is reachable; the leases will expire"),
         }
         for held in unstarted {
-            // Its attempt ends without a word.
+            // Mark the lease as revoked, so that its attempt ends without a report.
             held.refuse().await;
             self.held.remove(&held.lease);
         }
     }
 
-    /// Stops, from then on, what has not ended by itself.
+    /// At the deadline `by`, stops the jobs that are still running and that `may_stop` selects.
     async fn stop_by(&self, by: Option<Instant>, may_stop: fn(&Held) -> bool) {
         let Some(by) = by else {
             return;

@@ -12,21 +12,23 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Most ends that are told together.
+/// Maximum number of reports in one batch.
 const GATHERED_MAX: usize = 16;
 
-/// So many jobs have to wait for a place: enough to go on with until the next ones are offered.
+/// Reports are delayed only if at least this many jobs are waiting for a slot. That keeps the slots
+/// busy until further jobs are offered.
 const IN_LINE_MIN: usize = 8;
 
-/// Longest that an end waits for others; that of a job which took so long waits for none.
+/// Maximum delay of a report. The report of a job that ran at least this long is not delayed.
 const WAIT_MAX: Duration = Duration::from_millis(25);
 
-/// How many ends wait, and what lets them go.
+/// The number of reports in the current batch, and the token that releases them.
 #[derive(Debug, Default)]
 pub(super) struct Ends(Mutex<(usize, CancellationToken)>);
 
 impl Ends {
-    /// Waits until a job's end is to be told. `took`: how long the job did; `in_line`: how many have not begun.
+    /// Waits until a finished job should be reported. `took` is the job's duration, and `in_line`
+    /// is the number of unstarted jobs.
     pub(super) async fn gather(&self, took: Duration, in_line: usize) {
         let (is_last, go) = {
             let (count, go) = &mut *self.0.lock();

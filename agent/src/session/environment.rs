@@ -1,4 +1,4 @@
-//! What a job's steps inherit of the agent's environment.
+//! Selects the variables of the agent's environment that steps inherit.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -12,12 +12,12 @@ use crate::cached::NETWORK_ENV;
 use crate::config::{Config, ContainersSetting, RunAs};
 use crate::containers::proxies;
 
-/// PATH of steps that inherit none.
+/// `PATH` for steps if the agent has none.
 pub(super) const PATH_DEFAULT: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Prefixes of variables that speak of the agent, of another runner or, as git's hooks have
-/// them, of a person's repository, and not of the machine: steps do not inherit them.
+/// Prefixes of variables that steps do not inherit. These variables describe the agent, an
+/// enclosing CI runner, or the user's repository (Git sets them for hooks), not the machine.
 const NOT_INHERITED: [&str; 14] = [
     "STEADING_",
     "GITHUB_",
@@ -35,8 +35,9 @@ const NOT_INHERITED: [&str; 14] = [
     "GIT_WORK_TREE",
 ];
 
-/// Variables by which a person's tools are found, with the place in the person's home that is
-/// meant where they are not set. Not GOROOT: each `go` knows its own, and fails with that of another.
+/// Variables that locate a developer's tools, each with its default directory under the home
+/// directory. `GOROOT` is omitted, because each `go` binary finds its own root and fails with
+/// another version's root.
 const TOOLS: [(&str, &str); 15] = [
     ("ANDROID_HOME", ""),
     ("ANDROID_NDK_HOME", ""),
@@ -52,28 +53,32 @@ const TOOLS: [(&str, &str); 15] = [
     ("RUSTUP_HOME", ".rustup"),
     ("SDKMAN_DIR", ".sdkman"),
     ("VOLTA_HOME", ".volta"),
-    // Of containers without root.
+    // Needed by rootless container engines.
     ("XDG_RUNTIME_DIR", ""),
 ];
 
-/// In the place of `sudo`, on a person's machine.
+/// The stub that replaces `sudo` on a developer's machine.
 const SUDO: &str = "#!/bin/sh
 echo 'sudo: blocked because this step could modify your machine; install what the step needs yourself, or pass --sudo to allow it' >&2
 exit 1
 ";
 
-/// What steps have where they inherit little: what GitHub's machines say, too.
+/// Defaults for steps with a minimal environment, in line with GitHub's runners.
 const PLAIN: [(&str, &str); 2] = [("LANG", "C.UTF-8"), ("SHELL", "/bin/sh")];
 
-/// What steps inherit of the agent's own environment: all that does not speak of the agent, or
-/// what finds tools and the network, or, where they are somebody else, next to nothing.
+/// Returns the variables that steps inherit. The result depends on the user that steps run as:
+///
+/// - `SelfUser`: every variable that does not describe the agent.
+/// - `SelfInNewHome`: the variables for tools and network access.
+/// - `PerSlotUid`: a minimal set.
 pub(super) fn inherited(config: &Config) -> BTreeMap<String, String> {
     let own = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let mut environment = match config.user {
         RunAs::SelfUser => own
             .filter(|(name, _)| !NOT_INHERITED.iter().any(|prefix| name.starts_with(prefix)))
-            // Of a make that started the agent: its pipes are not the job's.
+            // Drop the jobserver of a `make` that started the agent, because jobs cannot use its
+            // pipes.
             .filter(|(name, value)| !(name.ends_with("FLAGS") && value.contains("--jobserver-")))
             .collect(),
         RunAs::SelfInNewHome { .. } => short(&own.collect()),
@@ -92,11 +97,12 @@ pub(super) fn inherited(config: &Config) -> BTreeMap<String, String> {
     environment
 }
 
-/// Of an agent's own PATH what its jobs' users get into and cannot change for each other: where its
-/// machine's toolchains are. The usual folders are among them.
+/// Filters the agent's `PATH` down to the directories that job users can read but not modify, such
+/// as the machine's toolchains. The standard directories are always included.
 fn for_others(path: &str, first_user: u32) -> String {
     let is_safe = |dir: &Path| {
-        // Of a folder like `/tmp` nobody can exchange what another user has there.
+        // A writable ancestor such as `/tmp` is safe if it is sticky, because users cannot replace
+        // each other's entries.
         let is_fixed = |mode: u32| mode & 0o022 == 0 || mode & 0o1000 != 0;
         dir.metadata()
             .is_ok_and(|it| it.mode() & 1 != 0 && is_fixed(it.mode()) && it.uid() < first_user)
@@ -116,14 +122,15 @@ fn for_others(path: &str, first_user: u32) -> String {
     all.join(":")
 }
 
-/// Puts a program in front of PATH that refuses to be `sudo`, where steps run as a person who did
-/// not allow that. Whoever wants to get around it can.
+/// Installs a `sudo` stub that always fails, if steps run as a developer who has not allowed
+/// `sudo`. Returns the directory to prepend to `PATH`. The stub prevents accidents and is easy to
+/// bypass.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// The stub cannot be written.
 pub(super) fn refuse_sudo(config: &Config) -> io::Result<Option<PathBuf>> {
-    // For root it changes nothing.
+    // Blocking `sudo` is pointless for root.
     if config.user != (RunAs::SelfInNewHome { sudo: false }) || geteuid().is_root() {
         return Ok(None);
     }
@@ -138,7 +145,7 @@ fn given<'a>(all: impl Iterator<Item = &'a (&'a str, &'a str)>) -> BTreeMap<Stri
     all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
-/// Of a person's environment.
+/// Reduces a developer's environment to the variables for tools and network access.
 fn short(own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut environment = given(PLAIN.iter().chain(&[("TZ", "UTC")]));
     let kept = ["PATH", "USER", "LOGNAME"].iter().chain(&NETWORK_ENV);

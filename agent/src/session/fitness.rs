@@ -16,20 +16,21 @@ use steading_model::labels::{NO_BASH_LABEL, NO_NODE_LABEL};
 
 use super::Agent;
 
-/// So many more files must be open at once for a job to begin, about.
+/// Approximate number of file descriptors that starting a job requires.
 const FILES_WANTED: usize = 8;
 
-/// For how long the disk may give no answer before no jobs are taken, and before the agent ends: it
-/// would hold its jobs for ever, and enforce no time limit.
+/// How long the disk may hang before the agent stops accepting jobs, and before the agent exits. A
+/// hung agent would hold its jobs forever without enforcing their timeouts.
 const SLOW: Duration = Duration::from_secs(30);
 const HUNG: Duration = Duration::from_secs(300);
 
 impl Agent {
-    /// Tries what every job needs; no jobs are taken while that fails. Answers why it does.
+    /// Tests the resources that every job needs, and returns the fault, if any. The agent accepts
+    /// no jobs while there is a fault.
     ///
     /// # Errors
     ///
-    /// The disk hangs.
+    /// The disk is not responding.
     pub(super) async fn examine(&self) -> anyhow::Result<Option<String>> {
         let (dir, own) = (self.config.data_dir.display(), self.config.data_dir.clone());
         let mut tried = Box::pin(blocking(move || try_all(&own)));
@@ -51,7 +52,8 @@ impl Agent {
         Ok(fault)
     }
 
-    /// Before it says what it [lacks](Self::lacks).
+    /// Looks for Node.js. Call this before computing the [labels for missing
+    /// programs](Self::missing_program_labels).
     pub(super) async fn look_for_node(&self) {
         let path = self.inherited.get("PATH").map_or("", String::as_str);
         if self.config.actions.can_fetch()
@@ -64,7 +66,8 @@ impl Agent {
         }
     }
 
-    /// The labels that keep jobs away for which the farm has better agents.
+    /// Returns a label for each missing program, so that the scheduler prefers other agents for
+    /// jobs that need the program.
     pub(super) fn lacks<'a>(&self) -> impl Iterator<Item = &'a str> {
         let node = self.config.actions.can_fetch() && !self.library.has_node();
         let all = [(NO_NODE_LABEL, node), (NO_BASH_LABEL, !self.has_bash)];
@@ -79,7 +82,7 @@ fn try_all(data_dir: &Path) -> Result<(), String> {
     let thread = std::thread::Builder::new().spawn(|| ());
     let _ = thread.map_err(|error| format!("cannot start new processes: {error}"))?.join();
     for dir in ["work", "cas/tmp"].map(|it| data_dir.join(it)) {
-        // Who has filled a disk is found out otherwise.
+        // A full disk is not a fault here. The disk monitor handles it.
         let is_full =
             |it: &io::Error| matches!(it.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         if let Some(error) = check_writable(&dir).err().filter(|it| !is_full(it)) {

@@ -1,4 +1,4 @@
-//! What the agent holds: every lease that it accepted and has not reported yet.
+//! Tracks the leases that the agent has accepted and not yet reported or released.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -16,53 +16,59 @@ use crate::logs::JobLogs;
 use crate::runner::{Guard, JobEnd, Signals};
 use crate::supervisor::{LeaseHandle, boottime_ms};
 
-/// Names a lease.
+/// Identifies a lease by job ID, attempt and epoch.
 pub(super) type Key = (u64, u32, u64);
 
 pub(super) fn key(lease: &v1::Lease) -> Key {
     (lease.job_id, lease.attempt, lease.epoch)
 }
 
-/// One lease that the agent holds.
+/// A lease that the agent holds, with the state of its job.
 #[derive(Debug, Default)]
 pub(super) struct Held {
     pub(super) lease: v1::Lease,
     pub(super) signals: Signals,
-    /// The agent leaves, or the lease is over: what runs ends and is given back.
+    /// Cancelled when the job must stop and be returned, because the agent is shutting down or the
+    /// lease was revoked.
     leaving: CancellationToken,
-    /// Why the agent ends the job, where that is the job's own doing.
+    /// The reason why the agent stopped the job, if the job itself was at fault.
     ended_for: OnceLock<String>,
-    /// Where it runs, until that is another job's.
+    /// The slot in which the job runs. Cleared when the slot is released.
     pub(super) slot: Mutex<Option<u32>>,
-    /// They are on the same disk.
+    /// The job's logs, which count towards its disk usage.
     pub(super) logs: OnceLock<JobLogs>,
-    /// The coordinator said that the lease is no longer held: what runs ends, and only a
-    /// result that was there by then is told, for the record.
+    /// Cancelled when the coordinator revokes the lease. The job is killed, and only a result that
+    /// already existed is reported, for the record.
     pub(super) refused: CancellationToken,
-    /// A forge's runner is to lose its registration, for no job came.
+    /// Set while an ephemeral runner is being deregistered because it received no job.
     pub(super) dismissed: AtomicBool,
-    /// A step was started.
+    /// Set once a step has started.
     started: AtomicBool,
-    /// Whether it is given back before it begins, or begins: whoever is first decides.
+    /// Set by the first of two competing actions: starting the job, or returning it unstarted.
     decided: AtomicBool,
-    /// On CLOCK_BOOTTIME, milliseconds; 0: never acknowledged, so nothing may start.
+    /// When the lease expires, in milliseconds on `CLOCK_BOOTTIME`. Zero means that the lease has
+    /// not been acknowledged, so the job must not start.
     deadline_ms: watch::Sender<u64>,
-    /// What its steps did and nobody has taken yet, where somebody wants to know: two for each at most.
+    /// Step events not yet taken by the forge reporter, at most two per step. `None` unless
+    /// recording is enabled.
     steps: Mutex<Option<Vec<v1::StepProgress>>>,
-    /// The last word of each step, by its index: a new leader knows none.
+    /// The latest progress of each step, by index. It is resent to a new leader, which has no
+    /// progress state.
     told: Mutex<BTreeMap<u32, v1::StepProgress>>,
-    /// Of the supervisor that runs it.
+    /// The lease handle of the supervisor that runs the job.
     supervisor: Mutex<Option<LeaseHandle>>,
-    /// It waits for a place, or need not any more; and the same of the job before it.
+    /// Tokens that are cancelled once this job, and the job before it, have joined the queue for a
+    /// slot or no longer need one.
     in_line: CancellationToken,
     before: Option<CancellationToken>,
 }
 
-/// A deadline that no machine lives to see, and to which times can still be added, milliseconds.
+/// A deadline in milliseconds that is never reached, but is small enough that additions do not
+/// overflow.
 const NEVER_MS: u64 = 1 << 48;
 
-/// So long a job lets the one before it go first to where places are waited for: that one may be
-/// held up by its coordinator.
+/// How long a job waits for the previous job to join the queue for a slot. The previous job may
+/// still be waiting for the coordinator's acknowledgement.
 const BEFORE_MAX: Duration = Duration::from_millis(100);
 
 impl Held {
@@ -72,12 +78,12 @@ impl Held {
         Self { lease, signals, leaving, before, ..Self::default() }
     }
 
-    /// What its logs take of the disk.
+    /// Returns the size of the job's logs on disk.
     pub(super) fn log_bytes(&self) -> u64 {
         self.logs.get().map_or(0, |logs| logs.lengths().into_values().sum())
     }
 
-    /// The lease lasts until then. Never shortens it.
+    /// Extends the lease to `deadline_ms`. An earlier deadline is ignored.
     pub(super) async fn extend(&self, deadline_ms: u64) {
         let longer = self.deadline_ms.send_if_modified(|known| {
             let longer = deadline_ms > *known;
@@ -89,7 +95,8 @@ impl Held {
         }
     }
 
-    /// Nobody else will ever get the job, so it goes on whatever becomes of the coordinators: until they refuse it.
+    /// Lets the job keep running without lease renewals, until the lease is explicitly revoked.
+    /// This is safe only for a job that is never assigned to another agent.
     pub(super) async fn go_on_alone(&self) {
         self.signals.unrepeatable.cancel();
         self.extend(NEVER_MS).await;
@@ -100,7 +107,7 @@ impl Held {
         self.signals.unrepeatable.is_cancelled()
     }
 
-    /// The guard for the side effects of the job, whose steps are about to start.
+    /// Creates the guard for the job's side effects. Call this just before the steps start.
     pub(super) fn guard(&self, job: &Job) -> Guard {
         match job.repetition {
             v1::Repetition::UntilSideEffects => {
@@ -111,13 +118,13 @@ impl Held {
         }
     }
 
-    /// Waits until the lease is known to last.
+    /// Waits until the lease deadline is in the future.
     pub(super) async fn is_good(&self) {
         // The sender is in `self`, so waiting cannot fail.
         let _ = self.deadline_ms.subscribe().wait_for(|deadline| *deadline > boottime_ms()).await;
     }
 
-    /// From now on [`Held::take_steps`] tells what steps did.
+    /// Starts recording step events for [`HeldLease::take_steps`].
     pub(super) fn note_steps(&self) {
         *self.steps.lock() = Some(Vec::new());
     }
@@ -131,7 +138,7 @@ impl Held {
         self.told.lock().insert(step.index, step.clone());
     }
 
-    /// How its steps stand.
+    /// Returns the latest progress of all steps.
     pub(super) fn progress(&self) -> v1::Progress {
         v1::Progress {
             lease: Some(self.lease),
@@ -139,13 +146,14 @@ impl Held {
         }
     }
 
-    /// Waits for the first acknowledgement.
+    /// Waits until the coordinator has acknowledged the lease.
     pub(super) async fn acknowledged(&self) {
         // The sender is in `self`, so waiting cannot fail.
         let _ = self.deadline_ms.subscribe().wait_for(|deadline| *deadline > 0).await;
     }
 
-    /// Waits for a place, after the job before it: people put first what is to begin first.
+    /// Awaits the slot acquisition `place`, after the previous job has joined the queue. This
+    /// preserves the order of jobs in the workflow.
     pub(super) async fn line_up<T>(&self, place: impl Future<Output = T>) -> T {
         if let Some(before) = &self.before {
             let _ = tokio::time::timeout(BEFORE_MAX, before.cancelled()).await;
@@ -159,7 +167,7 @@ impl Held {
         .await
     }
 
-    /// From now on this supervisor hears of the lease.
+    /// Sets the supervisor that receives this lease's deadlines, and sends it the current state.
     pub(super) async fn supervised_by(&self, supervisor: Option<LeaseHandle>) {
         *self.supervisor.lock() = supervisor;
         if self.refused.is_cancelled() {
@@ -169,15 +177,15 @@ impl Held {
         }
     }
 
-    /// The lease is no more: everything is killed. A result that was there by then is
-    /// told all the same, for the record.
+    /// Handles the revocation of the lease by killing the job's processes. A result that already
+    /// exists is still reported, for the record.
     pub(super) async fn refuse(&self) {
         self.refused.cancel();
         self.leave();
         self.fence().await;
     }
 
-    /// What runs ends, to be given back.
+    /// Stops the job so that it can be returned to the coordinator.
     pub(super) fn leave(&self) {
         self.leaving.cancel();
     }
@@ -186,17 +194,17 @@ impl Held {
         self.leaving.is_cancelled()
     }
 
-    /// Whether that has cut the job off, so that it has no result.
+    /// Whether a stop request interrupted the job before its conclusion was decided.
     pub(super) fn has_cut_off(&self, end: &JobEnd) -> bool {
         self.is_leaving() && (end.lost || !end.is_settled)
     }
 
-    /// Waits until it is to be given back.
+    /// Waits until the job must be stopped and returned.
     pub(super) async fn left(&self) {
         self.leaving.cancelled().await;
     }
 
-    /// What runs ends, and the job has failed, for this reason.
+    /// Stops the job and marks it as failed with the reason `why`.
     pub(super) fn end_for(&self, why: String) {
         if self.ended_for.set(why).is_ok() {
             self.signals.stop.cancel();
@@ -207,17 +215,18 @@ impl Held {
         self.ended_for.get()
     }
 
-    /// The attempt begins: from now on it gives itself back. False where it was given back.
+    /// Claims the job for execution. The attempt is then responsible for releasing the lease.
+    /// Returns false if the job was already returned.
     pub(super) fn begin(&self) -> bool {
         !self.decided.swap(true, Ordering::SeqCst)
     }
 
-    /// It is given back before it begins. False where it has begun.
+    /// Claims the job for being returned unstarted. Returns false if the job has already started.
     pub(super) fn take_back(&self) -> bool {
         !self.decided.swap(true, Ordering::SeqCst)
     }
 
-    /// A step is about to run.
+    /// Records that a step is about to run.
     pub(super) fn mark_started(&self) {
         self.started.store(true, Ordering::SeqCst);
     }
@@ -248,16 +257,16 @@ impl Held {
     }
 }
 
-/// All leases of the agent.
+/// All leases that the agent holds.
 #[derive(Debug, Default)]
 pub(super) struct AllHeld {
     by_key: Mutex<BTreeMap<Key, Arc<Held>>>,
-    /// How many there are.
+    /// Publishes the number of leases.
     count: watch::Sender<usize>,
 }
 
 impl AllHeld {
-    /// Adds a lease; none where it is held already.
+    /// Adds a lease. Returns `None` if the agent already holds it.
     pub(super) fn add(&self, lease: v1::Lease) -> Option<Arc<Held>> {
         let mut held = self.by_key.lock();
         if held.contains_key(&key(&lease)) {
@@ -279,7 +288,7 @@ impl AllHeld {
         self.count.send_replace(held.len());
     }
 
-    /// Waits until nothing is held.
+    /// Waits until the agent holds no leases.
     pub(super) async fn emptied(&self) {
         // The sender is in `self`, so waiting cannot fail.
         let _ = self.count.subscribe().wait_for(|count| *count == 0).await;
@@ -293,12 +302,12 @@ impl AllHeld {
         self.by_key.lock().values().cloned().collect()
     }
 
-    /// Somebody wants these jobs to end.
+    /// Cancels the jobs of these leases.
     pub(super) fn cancel(&self, leases: &[v1::Lease]) {
         leases.iter().filter_map(|it| self.get(it)).for_each(|held| held.signals.cancel.cancel());
     }
 
-    /// How many have not begun.
+    /// Returns the number of jobs that have not started.
     pub(super) fn in_line(&self) -> usize {
         self.by_key.lock().values().filter(|held| !held.decided.load(Ordering::SeqCst)).count()
     }

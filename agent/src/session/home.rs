@@ -1,4 +1,5 @@
-//! The agent's folder, and what an earlier incarnation left of it.
+//! Locks the agent's data directory, defines its layout, and cleans up after an earlier agent
+//! process.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -16,21 +17,21 @@ use super::leftovers::Marks;
 use crate::config::{Config, LOCK};
 use crate::passable::{closed_to_others, command_to_open};
 
-/// The folder of engines that jobs have to themselves.
+/// Subdirectory for the data of private container engines.
 const ENGINES: &str = "engines";
 
-/// The agent's folder, held by this process.
+/// The agent's data directory, locked by this process.
 #[derive(Debug)]
 pub(super) struct Home {
     work: PathBuf,
-    /// What the value of [`TRACKING_VARIABLE`] begins with for everything that runs here.
+    /// Prefix of the [`TRACKING_VARIABLE`] value of every process that this agent runs.
     tracking: String,
     lock: File,
-    /// The folders of logs that jobs have: one for each lease at most.
+    /// The numbers of the log directories in use. Each lease has at most one.
     logs: Mutex<BTreeSet<usize>>,
 }
 
-/// One job's, until it is dropped.
+/// A log directory that is reserved for one job until this value is dropped.
 #[derive(Debug)]
 pub(super) struct LogFolder<'a> {
     home: &'a Home,
@@ -50,9 +51,9 @@ impl Drop for LogFolder<'_> {
 }
 
 impl Home {
-    /// Takes the folder and locks it.
+    /// Creates the data directory if necessary, and locks it.
     pub(super) fn take(config: &Config) -> anyhow::Result<Self> {
-        // The user of the steps passes through, and sees nothing on the way.
+        // Dedicated job users must be able to traverse the directory, but not to list it.
         let mode = match config.user.of_slot(0) {
             Some(_) => 0o711,
             None => 0o700,
@@ -72,8 +73,8 @@ impl Home {
         Ok(Self { work, tracking, lock, logs: Mutex::default() })
     }
 
-    /// Ends what an earlier incarnation left running, and all that runs as one of the jobs'
-    /// `users`, and removes its files.
+    /// Kills the processes of an earlier agent process and all processes of the job `users`, and
+    /// deletes old job files.
     pub(super) async fn clean(&self, users: Range<u32>) -> anyhow::Result<()> {
         let mark = self.work.join("RUNNING");
         let dirty = mark.exists();
@@ -94,27 +95,28 @@ impl Home {
         fs::write(&mark, "").with_context(|| format!("cannot write `{}`", mark.display()))
     }
 
-    /// Whether the folder is the one that was taken: somebody may have removed it.
+    /// Whether the locked directory still exists and has not been replaced.
     pub(super) fn is_there(&self) -> bool {
         !steading_base::is_replaced(&self.lock, &self.work.with_file_name(LOCK))
     }
 
-    /// Where the job of a slot works.
+    /// Returns a slot's working directory.
     pub(super) fn slot(&self, index: u32) -> PathBuf {
         self.work.join(index.to_string())
     }
 
-    /// Where the engine is that a slot's job has to itself.
+    /// Returns the directory of a slot's private container engine.
     pub(super) fn engine(&self, index: u32) -> PathBuf {
         self.work.join(ENGINES).join(index.to_string())
     }
 
-    /// Value of [`TRACKING_VARIABLE`] of everything that runs in a slot.
+    /// Returns the [`TRACKING_VARIABLE`] value of a slot's processes.
     pub(super) fn tracking(&self, slot: u32) -> String {
         format!("{}{slot}.", self.tracking)
     }
 
-    /// Where the logs of a job wait, which may outlast its slot. The first that is free, so that few jobs use few.
+    /// Reserves the lowest-numbered free log directory. Logs are kept outside the slot, because
+    /// they may outlive the job's use of the slot.
     pub(super) fn logs(&self) -> LogFolder<'_> {
         let mut taken = self.logs.lock();
         let number = (0..).zip(taken.iter()).take_while(|(at, number)| at == *number).count();
@@ -122,12 +124,12 @@ impl Home {
         LogFolder { home: self, number }
     }
 
-    /// Keeps room for what jobs told.
+    /// Returns the path of the file that reserves disk space for logs.
     pub(super) fn reserve(&self) -> PathBuf {
         self.work.join("reserve")
     }
 
-    /// Nothing runs here any more.
+    /// Removes the `RUNNING` marker to record a clean shutdown.
     pub(super) fn leave(&self) {
         if let Err(error) = fs::remove_file(self.work.join("RUNNING")) {
             tracing::debug!(%error, "cannot remove the agent's `RUNNING` marker file");
@@ -141,8 +143,8 @@ fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create the agent's directory `{}`", dir.display()))
 }
 
-/// Whether jobs that run as users of their own get to their workspaces. Otherwise each of
-/// their steps would end with a denied permission, and not say why.
+/// Checks that dedicated job users can reach their workspaces. Otherwise every step would fail with
+/// an unexplained permission error.
 fn check_passable(work: &Path) -> anyhow::Result<()> {
     let looked = || {
         format!("cannot check the permissions of the parent directories of `{}`", work.display())
@@ -161,11 +163,11 @@ fn check_passable(work: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether another agent works in this folder: its certificate is not to be replaced.
+/// Checks that no agent is running in `data_dir`, so that its certificate can be replaced safely.
 ///
 /// # Errors
 ///
-/// One does.
+/// An agent holds the directory's lock.
 pub fn check_unused(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(LOCK);
     if path.exists() { lock(&path).map(drop) } else { Ok(()) }
@@ -182,8 +184,8 @@ fn lock(path: &Path) -> anyhow::Result<File> {
     })
 }
 
-/// Removes the folders of slots and logs, not what is worth keeping. A slot whose folder cannot
-/// be removed is not used.
+/// Deletes the slot, log and engine directories, and keeps everything else. A slot whose directory
+/// cannot be deleted is not used.
 fn remove_work(work: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(work)? {
         let entry = entry?;

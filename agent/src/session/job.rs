@@ -1,4 +1,4 @@
-//! A job as it was offered: its spec, its secrets, and where its blobs are.
+//! Loads an offered job: its specification, its secrets and its cache namespace.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use steading_proto::v1;
 use crate::cached::Scopes;
 use crate::runner::Before;
 
-/// How much is told of the names of secrets, bytes.
+/// Maximum length of the list of secret names in a notice, in bytes.
 const NAMES_BYTES_MAX: usize = 400;
 
-/// What is known of a job.
+/// An offered job, with its specification loaded.
 pub(super) struct Job {
     pub(super) space: Space,
-    /// Its project's, and no other's.
+    /// The blob store, scoped to the job's project.
     pub(super) blobs: Blobs,
     pub(super) scopes: Scopes,
     pub(super) spec: JobSpec,
@@ -27,13 +27,14 @@ pub(super) struct Job {
     pub(super) repetition: v1::Repetition,
     /// The names in `secrets` that do not count as side effects.
     pub(super) repeatable_secrets: Vec<String>,
-    /// Its container stands for a machine that it asked for.
+    /// Whether the job's container comes from a runner label, and therefore emulates a machine.
     pub(super) is_machine: bool,
     pub(super) before: Before,
 }
 
 impl Job {
-    /// The same, in an image that stands for one of its labels, unless it names one itself.
+    /// Runs the job in the image that one of its `runs-on` labels maps to, unless the job specifies
+    /// its own container.
     pub(super) fn at_home(mut self, images: &BTreeMap<String, String>) -> Self {
         let image = self.spec.runs_on.iter().find_map(|label| images.get(label));
         if let (None, Some(image)) = (&self.spec.container, image) {
@@ -44,12 +45,13 @@ impl Job {
         self
     }
 
-    /// For a job that failed: which of the secrets that it names were empty, as those are that nobody set.
+    /// For a failed job, returns a notice that lists the referenced secrets that were empty or
+    /// unset.
     pub(super) fn notice_of_secrets(&self, result: &JobResult) -> Option<Annotation> {
         let step =
             result.steps.iter().find(|it| it.conclusion == Conclusion::Failure.as_str())?.index;
         let given = || self.secrets.iter().filter(|(_, value)| !value.is_empty());
-        // Nobody sets the forge's token by hand.
+        // Skip the forge's token, which users do not set themselves.
         let is_known = |name: &str| {
             name == "github_token" || given().any(|(it, _)| it.eq_ignore_ascii_case(name))
         };
@@ -107,7 +109,7 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
     })
 }
 
-/// A blob of which the job's spec is made.
+/// Fetches a blob that holds all or part of the job specification.
 async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, String)> {
     let got = blobs.get(digest).await;
     got.map_err(|error| (FailureClass::Cache, format!("cannot fetch the job spec: {error}")))?
@@ -116,14 +118,15 @@ async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, St
         })
 }
 
-/// Which run it is, which the spec does not say: equal jobs of two runs have the same one.
+/// Adds the run's identity to the `github` context. The specification omits it, so that identical
+/// jobs of different runs share one blob.
 fn name_run(spec: &mut JobSpec, run_id: u64, run_attempt: u32, retried_by: &str) {
     if let Some(github) = spec.contexts.get_mut("github").and_then(|github| github.as_object_mut())
     {
         for name in ["run_id", "run_number"] {
             github.insert(name.to_owned(), run_id.to_string().into());
         }
-        // None from an older coordinator.
+        // An older coordinator sends no attempt number.
         github.insert("run_attempt".to_owned(), run_attempt.max(1).to_string().into());
         if !retried_by.is_empty() {
             github.insert("triggering_actor".to_owned(), retried_by.into());

@@ -1,4 +1,4 @@
-//! The folders of failed jobs, for whoever wants to look into them: `stead run --keep`.
+//! Preserves the directories of failed jobs for debugging (`stead run --keep`).
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
@@ -15,19 +15,20 @@ use super::slots::Place;
 use crate::cached::replace_path;
 use crate::workspace::{Seen, Workspace};
 
-/// Most jobs whose folders are kept: for another one the oldest go.
+/// Maximum number of preserved jobs. The oldest are deleted first.
 const KEPT_MAX: usize = 10;
 
-/// Opens a shell where the job's steps worked.
+/// File name of the script that opens a shell in a preserved workspace.
 const ENTER: &str = "enter";
 
-/// What opens a shell in the folders of a job that failed, if those were kept.
+/// Returns the path of the script that opens a shell in a failed job's workspace. The script exists
+/// only if the workspace was preserved.
 pub fn way_in(data_dir: &Path, job: u64) -> PathBuf {
     data_dir.join("kept").join(format!("job-{job}")).join(ENTER)
 }
 
-/// Leaves a job's folders to whoever wants to look into them; the next job makes new ones.
-/// `seen`: how its steps called them; `variables`: what these had in their environment.
+/// Moves a failed job's directories aside, so that the slot's next job creates new ones. `seen`
+/// holds the paths that the steps used, and `variables` their environment.
 pub(super) async fn keep(
     agent: &Agent,
     place: &mut Place<'_>,
@@ -80,7 +81,7 @@ fn move_away(
     let path = variables.remove("PATH").map(|added| format!("{}:", quoted(&added)));
     let own = [("GITHUB_WORKSPACE", &workspace), ("RUNNER_TEMP", &temp), ("HOME", &home)];
     variables.extend(own.map(|(name, value)| (name.to_owned(), value.clone())));
-    // `env` would take others for options.
+    // Drop other names, which `env` could mistake for options.
     variables.retain(|name, _| name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_'));
     let all = variables.iter().map(|(name, value)| quoted(&format!("{name}={value}")));
     let script = format!(

@@ -1,4 +1,5 @@
-//! Processes of jobs whose supervisor is no more, or cannot be trusted to end them.
+//! Finds and kills the processes of jobs whose supervisor has died or cannot be relied on to kill
+//! them.
 
 use std::fs;
 use std::ops::Range;
@@ -11,31 +12,33 @@ use crate::limits::SlotGroup;
 use crate::supervisor::tree::{descendants, has_ended};
 use crate::{supervisor, uids};
 
-/// Variable by which a process is known to belong to an agent's folder. GitHub's
-/// runner uses the same name for the same purpose.
+/// The environment variable that marks a process as belonging to this agent's data directory.
+/// GitHub's runner uses the same name for the same purpose.
 pub(super) const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
 
-/// The same where that runner runs, which gives its steps a value of its own.
+/// A second marker variable for jobs under GitHub's runner, which overwrites the first one for its
+/// steps.
 pub(super) const LASTING_VARIABLE: &str = "STEADING_TRACKING_ID";
 
-/// How often leftovers are looked for, milliseconds, and how often in all: they are
-/// killed or their own supervisor is doing so.
+/// Interval in milliseconds and maximum number of polls while waiting for orphaned processes to
+/// exit.
 const POLL_MS: u64 = 10;
 const POLLS_MAX: u32 = 3_000;
 
-/// By what the processes of jobs are known. Any of it is enough.
+/// Criteria that identify the processes of jobs. A process matches if it meets any criterion.
 #[derive(Debug)]
 pub(super) struct Marks {
-    /// What the value of [`TRACKING_VARIABLE`] begins with.
+    /// Prefix of the value of [`TRACKING_VARIABLE`].
     pub(super) tracking: String,
-    /// Users that nobody but jobs runs as.
+    /// UIDs that are dedicated to jobs.
     pub(super) users: Range<u32>,
     pub(super) group: Option<SlotGroup>,
 }
 
 impl Marks {
-    /// Kills them, and waits for their end. Supervisors come last: what has no mark of its own is
-    /// found below them. Returns what cannot be killed.
+    /// Kills the matching processes and waits for them to exit. Supervisors are killed last,
+    /// because unmarked processes can be found only as their descendants. Returns the surviving
+    /// processes as the error.
     pub(super) async fn end(&self) -> Result<(), Vec<Pid>> {
         let mut ticks = tokio::time::interval(Duration::from_millis(POLL_MS));
         for _ in 0..POLLS_MAX {
@@ -72,7 +75,7 @@ impl Marks {
     fn is_marked(&self, pid: Pid) -> bool {
         let wanted =
             [TRACKING_VARIABLE, LASTING_VARIABLE].map(|it| format!("{it}={}", self.tracking));
-        // Of another user, or gone: no answer.
+        // The read fails if the process has exited or belongs to another user.
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         let mut variables = environment.split(|byte| *byte == 0);
         variables.any(|variable| wanted.iter().any(|it| variable.starts_with(it.as_bytes())))
@@ -81,7 +84,7 @@ impl Marks {
     }
 }
 
-/// Whom it really runs as.
+/// Returns the real UID of a process.
 fn user_of(pid: Pid) -> Option<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;

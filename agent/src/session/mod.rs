@@ -1,4 +1,5 @@
-//! The agent itself: registers, holds a session, runs what it is offered.
+//! The agent's main loop. It registers with the leader, keeps a session open, and runs the jobs
+//! that the leader offers.
 
 mod attempt;
 mod cleared;
@@ -69,29 +70,29 @@ use sight::Sight;
 use slots::Slots;
 use stream::session;
 
-/// Progress reports that wait for the session.
+/// Maximum number of progress reports queued for the session.
 const PROGRESS_MAX: usize = 1_024;
 
-/// How long a leaving agent waits for its jobs' processes to end, milliseconds: the
-/// grace between TERM and KILL, and time to say so.
+/// How long a shutdown waits for the jobs' processes to exit, in milliseconds. This covers the
+/// grace period between SIGTERM and SIGKILL, and reporting the outcome.
 const LEAVE_MS_MAX: u64 = 10_000;
 
-/// And then for their tasks to be dropped.
+/// How long a shutdown then waits for the aborted attempt tasks.
 const ABORT_MAX: Duration = Duration::from_secs(1);
 
-/// One start of the agent, as the coordinator knows it.
+/// The coordinator's identifier for one registration of this agent.
 #[derive(Clone, Copy, Debug)]
 struct Identity {
     agent_id: u64,
     incarnation: u64,
 }
 
-/// What all parts of a running agent share.
+/// The state shared by all parts of a running agent.
 #[derive(Debug)]
 struct Agent {
     config: Config,
     home: Home,
-    /// Of no project: a job has those of its own.
+    /// The blob store without a cache namespace. Each job uses a handle scoped to its project.
     blobs: Blobs,
     actions: Actions,
     neighbours: Option<Arc<Neighbours>>,
@@ -104,30 +105,31 @@ struct Agent {
     sight: Sight,
     progress: mpsc::Sender<(v1::Lease, v1::StepProgress)>,
     has_bash: bool,
-    /// What steps inherited when it started.
+    /// The environment that steps inherit, captured at startup.
     inherited: BTreeMap<String, String>,
     departure: Departure,
     company: ports::Company,
     room: Room,
-    /// Cancelled as soon as jobs may take places: few jobs use few of them.
+    /// Cancelled once jobs may take slots. Until then the first slot is being prepared, and waiting
+    /// for it avoids setting up another.
     ready: CancellationToken,
     library: Library,
     containers: Containers,
     results: Results,
     program: hired::Program,
-    /// Programs that refuse in place of others.
+    /// The directory with the stub that blocks `sudo`, if it is installed.
     refuses: Option<PathBuf>,
 }
 
-/// Runs an agent until `shutdown`, over whatever breaks in between.
+/// Runs an agent until `shutdown` is cancelled, reconnecting after failures.
 ///
-/// Registers once everything that an earlier start left behind is gone. On `shutdown`
-/// it stops what runs and gives it back.
+/// The agent registers after it has cleaned up what an earlier agent process left behind. On
+/// `shutdown`, it stops the running jobs and returns them to the coordinator.
 ///
 /// # Errors
 ///
-/// What no retry helps with: the data directory is in use or cannot be written, the
-/// coordinator refuses the agent, or another one of its name took its place.
+/// The data directory is in use or not writable, the coordinator rejects the agent, or another
+/// agent with the same name replaces it.
 pub async fn run(
     config: Config,
     cluster: Cluster,
@@ -136,12 +138,12 @@ pub async fn run(
     Box::pin(run_until(config, cluster, CancellationToken::new(), shutdown)).await
 }
 
-/// As [`run`], until `leave`: then it gives back what it has not started, lets end what
-/// ends within the window of its configuration, stops the rest, and ends.
+/// Like [`run`], but also shuts down gracefully when `leave` is cancelled. The agent then returns
+/// its unstarted jobs, lets running jobs finish within the configured window, and stops the rest.
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// See [`run`].
 pub async fn run_until(
     config: Config,
     cluster: Cluster,
@@ -198,7 +200,7 @@ pub async fn run_until(
         ready: CancellationToken::new(),
     });
     metrics::gauge!("steading_agent_slots").set(count);
-    // Before the first offer comes.
+    // Check the disk before the first offer arrives.
     agent.look_for_room().await;
     if agent.keeps_room() {
         agent.examine().await?;
@@ -207,13 +209,13 @@ pub async fn run_until(
     let mut attempts = JoinSet::new();
     let ready = agent.ready.clone().drop_guard();
     if matches!(agent.config.user, RunAs::SelfInNewHome { .. }) {
-        // Somebody waits for the first job of this agent.
+        // A user is waiting for this agent's first job, so prepare a slot in advance.
         attempts.spawn(Box::pin(make_ready(Arc::clone(&agent), ready)));
     } else {
         agent.sweep_containers().await;
         drop(ready);
     }
-    // Ends with `shutdown`, or when the agent has departed.
+    // Cancelled by `shutdown`, or when a graceful shutdown has finished.
     let stop = shutdown.child_token();
     let served = CancellationToken::new();
     let serve = async {
@@ -288,7 +290,8 @@ impl Agent {
                     self.stop_everything(attempts).await;
                     identity = None;
                 }
-                // To register again would end what the other one runs, and so on for ever.
+                // Do not register again. The two agents would replace each other and kill each
+                // other's jobs forever.
                 Err(status) if status.code() == Code::AlreadyExists => {
                     self.stop_everything(attempts).await;
                     return Err(self.displaced());
@@ -350,7 +353,8 @@ impl Agent {
     fn registration(&self) -> v1::RegisterRequest {
         let config = &self.config;
         let mut labels = config.labels.clone();
-        // Who cannot have any would fail one job after the other while others are idle.
+        // Advertise actions only if they can be fetched. Otherwise this agent would fail job after
+        // job while other agents are idle.
         let actions = config.actions.can_fetch().then_some(ACTIONS_LABEL);
         let architecture = architecture().to_ascii_lowercase();
         let always =
@@ -379,7 +383,8 @@ impl Agent {
         }
     }
 
-    /// Kills everything and waits for it: the leases are no more.
+    /// Kills all jobs and waits for them to end. Called when the agent's leases are no longer
+    /// valid.
     async fn stop_everything(&self, attempts: &mut JoinSet<()>) {
         for held in self.held.all() {
             held.refuse().await;
@@ -387,7 +392,7 @@ impl Agent {
         while attempts.join_next().await.is_some() {}
     }
 
-    /// Stops what still runs, gives it back, and ends the supervisors.
+    /// Stops the running jobs, returns them to the coordinator, and stops the supervisors.
     async fn leave(&self, attempts: &mut JoinSet<()>) {
         for held in self.held.all() {
             held.leave();
@@ -398,19 +403,21 @@ impl Agent {
             for held in self.held.all() {
                 held.refuse().await;
             }
-            // One that blocks in place cannot be aborted. Its processes are gone with its lease.
+            // A task that is blocking its thread cannot be aborted. Its processes were already
+            // killed above.
             let _ = tokio::time::timeout(ABORT_MAX, attempts.shutdown()).await;
         }
         self.config.health.sign_off();
         self.slots.stop().await;
         self.limits.leave();
-        // Otherwise the next start looks again for what could not be ended or removed.
+        // Keep the `RUNNING` marker after an incomplete cleanup, so that the next start repeats the
+        // cleanup.
         if attempts.is_empty() && self.slots.are_as_at_first() {
             self.home.leave();
         }
     }
 
-    /// What a slot's processes are known by.
+    /// Returns the criteria that identify a slot's processes.
     fn marks(&self, slot: u32) -> Marks {
         let user = self.config.user.of_slot(slot);
         Marks {
@@ -420,10 +427,11 @@ impl Agent {
         }
     }
 
-    /// What the environment of every step starts from.
+    /// Returns the base environment of every step.
     fn environment(&self, workspace: &Workspace, slot: u32) -> BTreeMap<String, String> {
         let mut environment = match self.config.user {
-            // Which folders of PATH are safe for them may change.
+            // Recompute the environment, because the set of `PATH` directories that are safe for
+            // job users can change.
             RunAs::PerSlotUid { .. } => inherited(&self.config),
             RunAs::SelfUser | RunAs::SelfInNewHome { .. } => self.inherited.clone(),
         };
@@ -439,7 +447,7 @@ impl Agent {
         environment
     }
 
-    /// The `runner` context.
+    /// Returns the `runner` expression context.
     fn runner_context(&self, workspace: &Workspace) -> BTreeMap<String, String> {
         let temp = workspace.seen().temp.to_string_lossy().into_owned();
         let tools = workspace.seen().tools.to_string_lossy().into_owned();
@@ -465,7 +473,7 @@ async fn take_limits(config: &Config) -> anyhow::Result<Limits> {
 
 fn open_actions(config: &Config, cluster: &Cluster) -> anyhow::Result<Actions> {
     match &config.blobs {
-        // The coordinator's own, without the way over the wire.
+        // Open the in-process coordinator's action cache directly, without gRPC.
         BlobsSetting::Shared(store) => {
             Ok(Actions::Local(ActionCache::open(store).context("cannot open the action cache")?))
         }
@@ -478,7 +486,7 @@ async fn open_blobs(config: &Config, cluster: &Cluster) -> anyhow::Result<Blobs>
         BlobsSetting::Shared(store) => Ok(Blobs::Local(store.clone())),
         BlobsSetting::Own { bytes_max } => {
             let (dir, bytes_max) = (config.data_dir.join("cas"), *bytes_max);
-            // What the agent keeps can be had again, so nothing waits for the disk.
+            // Skip fsync, because the agent's store is only a cache.
             let open = move || Store::open(&dir, StoreOptions { bytes_max, durable: false });
             let local = blocking(open).await?.context("cannot open the agent's blob store")?;
             let remote = RemoteBlobs::new(cluster.any(number_of(config)), String::new()).patient();
@@ -487,13 +495,14 @@ async fn open_blobs(config: &Config, cluster: &Cluster) -> anyhow::Result<Blobs>
     }
 }
 
-/// By which an agent chooses a replica to ask for blobs: agents choose differently.
+/// Hashes the agent's name. The hash selects the coordinator for blob requests, which spreads
+/// agents across the coordinators.
 fn number_of(config: &Config) -> u64 {
     let hash = blake3::hash(config.name.as_bytes());
     u64::from_le_bytes(hash.as_bytes()[..8].try_into().expect("a hash is longer"))
 }
 
-/// In the workflow language's words.
+/// Returns the CPU architecture in the format of `runner.arch`.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "X64",

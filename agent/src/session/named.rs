@@ -1,5 +1,5 @@
-//! What the scripts of a job say, and the files of its source that they name: before any of them
-//! is on the disk.
+//! Collects the words in a job's scripts and in the source files that those scripts reference. The
+//! files are read from the CAS, so this works before the workspace is populated.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,11 +11,13 @@ use steading_proto::{blob_digest, reapi};
 
 use crate::runner::METADATA;
 
-/// Files that are looked into for one job, and bytes of one: scripts and makefiles are shorter.
+/// Maximum number of files scanned per job, and maximum size of each in bytes. Scripts and
+/// makefiles are normally smaller.
 const FILES_MAX: usize = 64;
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// What some programs read without being told. Of these only what is asked for is run.
+/// Files that these programs read by default. Only the referenced recipes in such a file are
+/// scanned.
 const IMPLIED: [(&str, &[&str]); 4] = [
     ("make", &["Makefile", "makefile", "GNUmakefile"]),
     ("just", &["justfile", "Justfile"]),
@@ -23,8 +25,8 @@ const IMPLIED: [(&str, &[&str]); 4] = [
     ("yarn", &["package.json"]),
 ];
 
-/// All words of these scripts, and of the files below `source` that these name, and so on. A file
-/// that cannot be had says nothing.
+/// Returns all words in `scripts` and, recursively, in the files of the `source` tree that they
+/// reference. Unreadable files are skipped.
 pub(super) async fn words(blobs: &Blobs, source: &str, scripts: Vec<String>) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     let mut source = Source { blobs, root: source.parse().ok(), folders: BTreeMap::new() };
@@ -36,7 +38,7 @@ pub(super) async fn words(blobs: &Blobs, source: &str, scripts: Vec<String>) -> 
         for token in text.split(|c: char| c.is_whitespace() || "'\"`;|&()<>=,{}$".contains(c)) {
             files.push((Cow::Borrowed(token), false));
             if token.starts_with("./") {
-                // An action of the source is named by its folder.
+                // A local action is referenced by its directory, so also scan its metadata file.
                 files.extend(METADATA.map(|file| (Cow::Owned(format!("{token}/{file}")), false)));
             }
             for word in token.split(|c: char| !(c.is_alphanumeric() || "._-".contains(c))) {
@@ -49,7 +51,7 @@ pub(super) async fn words(blobs: &Blobs, source: &str, scripts: Vec<String>) -> 
             }
         }
         for (file, has_recipes) in files {
-            // What stands elsewhere is not of the source.
+            // Skip paths outside the source tree.
             let outside = file.starts_with('/') || file.split('/').any(|part| part == "..");
             if outside || read == FILES_MAX || !tried.insert(file.to_string()) {
                 continue;
@@ -61,20 +63,21 @@ pub(super) async fn words(blobs: &Blobs, source: &str, scripts: Vec<String>) -> 
                 false => open.push(text),
             }
         }
-        // Those that are asked for by now.
+        // Queue the recipes whose names have appeared so far.
         let is_said = |recipe: &mut Recipe| recipe.names.iter().any(|name| all.contains(name));
         open.extend(recipes.extract_if(.., is_said).map(|recipe| recipe.text));
     }
     all
 }
 
-/// A rule of a makefile, or a script of a package.
+/// A makefile rule or a `package.json` script.
 struct Recipe {
     names: Vec<String>,
     text: String,
 }
 
-/// The first one goes by the name of the program, too, for it is made where nothing is named.
+/// Splits a file into recipes. The first recipe is the default target, so it is also named `make`
+/// and `just`.
 fn recipes_of(text: &str) -> Vec<Recipe> {
     let mut recipes: Vec<Recipe> = Vec::new();
     for line in text.lines() {
@@ -95,7 +98,7 @@ fn recipes_of(text: &str) -> Vec<Recipe> {
     recipes
 }
 
-/// A source tree, of which only what is asked for is read.
+/// A source tree that is read from the CAS on demand.
 struct Source<'a> {
     blobs: &'a Blobs,
     root: Option<Digest>,
@@ -125,7 +128,8 @@ impl Source<'_> {
         None
     }
 
-    /// A farm that is away is not waited for with each word.
+    /// Fetches a blob. After an error, the tree is not read again, so that an unreachable farm does
+    /// not delay every word.
     async fn get(&mut self, digest: &Digest) -> Option<bytes::Bytes> {
         self.blobs.get(digest).await.inspect_err(|_| self.root = None).ok()?
     }

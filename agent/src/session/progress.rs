@@ -1,4 +1,4 @@
-//! What the coordinator is told of a job's steps while they run.
+//! Reports the progress of a job's steps to the coordinator.
 
 use steading_base::now_ms;
 use steading_model::limits::FIRST_STAGES_FROM;
@@ -12,7 +12,7 @@ use super::held::Held;
 use crate::runner::JobEnd;
 
 impl Agent {
-    /// Tells how a step does, from the first of which on the attempt counts.
+    /// Reports a step's progress. The first such report marks the attempt as started.
     pub(super) fn tell_step(&self, held: &Held, step: v1::StepProgress) {
         held.mark_started();
         self.tell(held, step);
@@ -20,11 +20,12 @@ impl Agent {
 
     fn tell(&self, held: &Held, step: v1::StepProgress) {
         held.note_step(&step);
-        // From memory to memory: a full queue loses it.
+        // Progress is best effort, so drop the report if the queue is full.
         let _ = self.progress.try_send((held.lease, step));
     }
 
-    /// Tells what the step that is under way waits for. No other runs beside one that is cached.
+    /// Reports when the current step starts or stops waiting. Only cached steps wait, and no other
+    /// step runs concurrently with a cached step.
     pub(super) async fn tell_waits(&self, held: &Held, mut waits: watch::Receiver<Option<Status>>) {
         while waits.changed().await.is_ok() {
             let status = waits.borrow_and_update().unwrap_or(Status::Running);
@@ -35,7 +36,8 @@ impl Agent {
         }
     }
 
-    /// Tells of a stage before the job's first step. One that only waits has begun nothing.
+    /// Reports the start of a stage that precedes the job's first step. A stage that only waits
+    /// does not mark the attempt as started.
     pub(super) fn begin_stage(
         &self,
         held: &Held,
@@ -51,7 +53,7 @@ impl Agent {
         running
     }
 
-    /// Tells of its end. What the job's result has of it.
+    /// Reports the end of a stage, and returns its entry for the job's result.
     pub(super) fn end_stage(
         &self,
         held: &Held,

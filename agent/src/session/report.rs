@@ -31,36 +31,38 @@ use crate::backoff::{Backoff, patiently};
 use crate::logs::JobLogs;
 use crate::runner::JobEnd;
 
-/// How long a lease is tried to be given back, milliseconds, unless the agent ends before;
-/// then it runs out by itself.
+/// Timeout for releasing a lease, in milliseconds. After the timeout, the lease is left to expire.
 const RELEASE_WAIT_MS: u64 = 5_000;
 
-/// How long a result is tried to be stored that this machine itself refuses, seconds.
+/// How long to retry storing a result after a non-transient error, in seconds.
 const STORE_S_MAX: u64 = 30;
 
-/// How long a store may be too full for a job's log, seconds: what the coordinator has of it by then
-/// is what is known. One that is away is waited for.
+/// How long to retry uploading a log to a full store, in seconds. After that, only the
+/// coordinator's live copy remains. An unreachable store is retried indefinitely.
 const LOG_S_MAX: u64 = 60;
 
-/// So much of a job's logs travels with its result, bytes: each put waits for the origin.
+/// Maximum total size of the logs that are uploaded together with the result, in bytes. Batching
+/// helps because each upload waits for the object store.
 const SHORT_LOGS_BYTES_MAX: u64 = 1 << 20;
 
-/// How long the result of a job that somebody cancelled is tried to be stored, milliseconds: who
-/// cancels wants the end more than what is known of it.
+/// How long to try storing the result of a cancelled job, in milliseconds. A prompt cancellation
+/// matters more than a complete result.
 const CANCELLED_MS_MAX: u64 = 10_000;
 
-/// How long a result is told that comes too late, milliseconds: nothing but the record
-/// of it depends on that.
+/// How long to try reporting a result after the lease was revoked, in milliseconds. Such a result
+/// is only recorded.
 const LATE_MS_MAX: u64 = 10_000;
 
-/// How long a result is still tried to be told when the agent leaves, milliseconds. Then the job is given back, which
-/// has to fit into what is left of the window, too.
+/// How long to keep trying to report a result during a shutdown, in milliseconds. The job is then
+/// returned, which must also fit into the shutdown window.
 const LEAVING_MS_MAX: u64 = 1_500;
 
-/// How much longer at the deadline of a drain, where no window ends: it outlasts an election.
+/// Additional time to report a result at a drain's deadline, in milliseconds. The machine is not
+/// going away, so the agent can wait out an election.
 const DRAINED_MS_MAX: u64 = 60_000;
 
-/// Gives the lease back, its processes gone.
+/// Returns the job to the coordinator by releasing its lease. The job's processes must already be
+/// gone.
 pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
     let request = v1::ReleaseLeaseRequest {
         lease: Some(held.lease),
@@ -78,8 +80,8 @@ pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
     agent.held.remove(&held.lease);
 }
 
-/// Reports the end, over and over until it is accepted or refused. Where the lease is
-/// refused first, the coordinator shall still hear that there was a result.
+/// Stores and reports the job's result, retrying until the coordinator accepts or rejects it. If
+/// the lease is revoked meanwhile, the result is still reported for the record.
 pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEnd, logs: &JobLogs) {
     let end = &end;
     let store_and_report = |can_upload_again: bool| async move {
@@ -99,9 +101,9 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
         };
         let (result_digest, conclusion, class) = match stored {
             Stored::As(digest) => (digest.to_string(), end.conclusion, end.class),
-            // For the record.
+            // Report the conclusion without a result, for the record.
             Stored::TooLate => (String::new(), end.conclusion, end.class),
-            // Nobody could know what it came to.
+            // Without a stored result, the job can only be reported as cancelled.
             Stored::GivenUp => {
                 (String::new(), Conclusion::Cancelled, Some(FailureClass::Cancelled))
             }
@@ -174,19 +176,20 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
     agent.held.remove(&held.lease);
 }
 
-/// What became of a job's result.
+/// The outcome of storing a job's result.
 enum Stored {
     As(Digest),
-    /// The coordinator says that the agent has no lease in the project any more.
+    /// The coordinator rejected the upload, because the agent no longer holds a lease in the
+    /// project.
     TooLate,
     GivenUp,
-    /// This machine itself cannot, its disk is full, say; another one has to do the job.
+    /// This machine cannot store the result, for example because its disk is full. Another agent
+    /// must run the job.
     NotHere,
 }
 
-/// Puts logs and result into the CAS, over and over until that works: what the
-/// coordinator does not have of a log yet, it has only so. A log that cannot be read is
-/// left out.
+/// Uploads the logs and the result to the CAS, with retries. This upload is the only way for the
+/// coordinator to get log data that was not streamed. Unreadable logs are omitted.
 async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> Stored {
     let mut backoff = Backoff::default();
     let until = Instant::now() + Duration::from_secs(STORE_S_MAX);
@@ -197,7 +200,7 @@ async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> S
         if let Some(digest) = put_at_once(blobs, result.clone(), logs, &short).await {
             return Stored::As(digest);
         }
-        // One by one, to see what has to be left out.
+        // The batch failed. Upload the logs individually to find out which ones must be omitted.
         result.logs.extend(put_logs(blobs, logs, &short, full_until).await);
     }
     let json = document(&result);
@@ -222,7 +225,8 @@ async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> S
     }
 }
 
-/// The shortest streams, as many as travel with the result, and the others.
+/// Splits the log streams into the shortest ones, which fit into the batch with the result, and the
+/// rest.
 fn by_length(lengths: BTreeMap<u32, u64>) -> (Vec<u32>, Vec<u32>) {
     let mut streams = Vec::from_iter(lengths.keys().copied());
     streams.sort_by_key(|stream| lengths[stream]);
@@ -233,7 +237,8 @@ fn by_length(lengths: BTreeMap<u32, u64>) -> (Vec<u32>, Vec<u32>) {
     })
 }
 
-/// Puts these streams and the result that names them. None where anything fails.
+/// Uploads `streams` together with the result that refers to them. Returns the result's digest, or
+/// `None` on any failure.
 async fn put_at_once(
     blobs: &Blobs,
     mut result: JobResult,

@@ -33,45 +33,45 @@ use crate::disk::{Look, MIB};
 use crate::observed::Health;
 use crate::runner::JobEnd;
 
-/// How often the disk is looked at.
+/// Interval between disk checks.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// So often in a row a disk may be seen full, and several jobs want it, before one is ended: most
-/// programs end by themselves when they cannot write.
+/// Number of consecutive checks that must find the disk full before a job is stopped. Most programs
+/// exit by themselves when a write fails.
 const FULL_LOOKS_MAX: u32 = 5;
 
-/// So long a job that was declined is taken to wait for this agent: longer than coordinators wait
-/// before they offer one again.
+/// How long a declined job is assumed to be waiting for this agent. This exceeds the coordinator's
+/// delay before it offers the job again.
 const DECLINED_FOR: Duration = Duration::from_secs(90);
 
-/// So many times in which the disk was full are known: some minutes of a disk that is full every
-/// other second.
+/// Maximum number of recorded full-disk periods. This covers several minutes of a disk that fills
+/// up every other second.
 const FULL_TIMES_MAX: usize = 200;
 
-/// What is kept back for logs on a person's own machine.
+/// Space reserved for logs on a developer's machine.
 const OWN_RESERVE_BYTES: u64 = 1 << 20;
 
-/// What the agent knows of its disk.
+/// Tracks the state of the disk, and any other reason why the agent cannot accept jobs.
 #[derive(Debug, Default)]
 pub(super) struct Room {
     seen: Mutex<Seen>,
-    /// Hears whether there is some.
+    /// Receives the reason why the agent is not accepting jobs.
     health: Health,
 }
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// Why there is none for another job.
+    /// Set while the disk is nearly full, with a description of the shortage.
     lack: Option<String>,
-    /// What else keeps jobs from running here.
+    /// Any other reason not to accept jobs, such as an unavailable container engine.
     other: Option<String>,
-    /// What the agent found when it examined itself.
+    /// The fault found by the last health check.
     fault: Option<String>,
-    /// When a job was last declined for that.
+    /// When a job was last declined for lack of disk space.
     declined_at: Option<Instant>,
-    /// When it was last looked at.
+    /// The time of the last disk check.
     looked_ms: u64,
-    /// When the disk was full, the last time last.
+    /// The periods in which the disk was full, oldest first.
     full: VecDeque<Full>,
 }
 
@@ -80,22 +80,22 @@ impl Room {
         Self { health, ..Self::default() }
     }
 
-    /// Why there is none for another job.
+    /// Describes the shortage if the disk is nearly full.
     pub(super) fn lack(&self) -> Option<String> {
         self.seen.lock().lack.clone()
     }
 
-    /// Something else keeps jobs from running here, or does no more.
+    /// Sets or clears a reason not to accept jobs that is unrelated to the disk.
     pub(super) fn keeps_out(&self, why: Option<String>) {
         self.note(|seen| &mut seen.other, why);
     }
 
-    /// See [`Agent::examine`].
+    /// Sets or clears the fault found by [`Agent::check_health`].
     pub(super) fn has_fault(&self, fault: Option<String>) {
         self.note(|seen| &mut seen.fault, fault);
     }
 
-    /// One of the reasons not to take jobs holds, or does no more.
+    /// Sets or clears one of the reasons not to accept jobs, and logs any change.
     fn note(&self, which: fn(&mut Seen) -> &mut Option<String>, why: Option<String>) {
         let mut seen = self.seen.lock();
         if why.is_some() != which(&mut seen).is_some() {
@@ -105,12 +105,13 @@ impl Room {
         self.health.lacks(seen.lack());
     }
 
-    /// Why jobs are not taken, for want of room or of something else.
+    /// Returns the reason why the agent is not accepting jobs, if any.
     pub(super) fn why_unfit(&self) -> Option<String> {
         self.seen.lock().lack()
     }
 
-    /// The same, for a job that was offered.
+    /// Returns the reason to decline an offered job, if any, and records a decline due to disk
+    /// space.
     pub(super) fn decline(&self) -> Option<String> {
         let mut seen = self.seen.lock();
         seen.declined_at = seen.lack.as_ref().map(|_| Instant::now());
@@ -126,8 +127,8 @@ impl Room {
         self.seen.lock().date(look.is_full(), now_ms());
     }
 
-    /// Notes whose files the disk is full of. Who was found first stays it: what others have is
-    /// looked at one after the other, and may be gone when it is their turn.
+    /// Records the job that filled the disk. The first job recorded is kept, because later
+    /// measurements can miss files that were deleted in the meantime.
     fn blame(&self, job: Key, used: Usage) {
         if let Some(full) = self.seen.lock().full.back_mut() {
             full.by.get_or_insert((job, used));
@@ -136,7 +137,7 @@ impl Room {
 }
 
 impl Seen {
-    /// Why jobs are not taken.
+    /// Returns the highest-priority reason not to accept jobs.
     fn lack(&self) -> Option<String> {
         self.lack.as_ref().or(self.fault.as_ref()).or(self.other.as_ref()).cloned()
     }
@@ -157,28 +158,28 @@ impl Seen {
         self.looked_ms = now_ms;
     }
 
-    /// The last time in which the disk was full between these two.
+    /// Returns the latest full-disk period that overlaps the given interval.
     fn full_in(&self, from_ms: u64, until_ms: u64) -> Option<Full> {
         let meets = |full: &&Full| full.from_ms <= until_ms && from_ms <= full.until_ms;
         self.full.iter().rev().find(meets).copied()
     }
 }
 
-/// A time in which the disk was full.
+/// A period in which the disk was full.
 #[derive(Clone, Copy, Debug)]
 struct Full {
-    /// From the last look before it to the first one after it, which is [`u64::MAX`] until then:
-    /// milliseconds since the Unix epoch, as steps are dated.
+    /// The times of the last check before the period and of the first check after it, in Unix
+    /// milliseconds like step times. The end is [`u64::MAX`] while the disk is still full.
     from_ms: u64,
     until_ms: u64,
-    /// Whose files it was full of, where that was some job: by the time that a job ends, whoever
-    /// filled the disk may have left it.
+    /// The job that filled the disk, if any, and its usage. This is recorded early because its
+    /// files may be gone by the time another job fails.
     by: Option<(Key, Usage)>,
 }
 
 impl Agent {
-    /// Looks after the disk until the agent cannot go on; returns what to say of that. On a
-    /// person's own machine, where jobs are held to nothing, it does not look.
+    /// Monitors the disk until a fatal problem occurs, and returns that problem. On a developer's
+    /// machine, where jobs have no limits, it does nothing and never returns.
     pub(super) async fn keep_room(&self) -> anyhow::Error {
         if !self.keeps_room() {
             return std::future::pending().await;
@@ -189,7 +190,7 @@ impl Agent {
         let mut full = 0_u32;
         loop {
             ticks.tick().await;
-            // First, for it alone has a time limit.
+            // Run the health check first, because it is the only disk access here with a timeout.
             if let Err(hangs) = self.examine().await {
                 return hangs;
             }
@@ -209,7 +210,7 @@ impl Agent {
             full = if look.is_full() { full + 1 } else { 0 };
             match full {
                 0 => (),
-                // Not at each look: there may be many files.
+                // Measure the jobs' usage only occasionally, because they may have many files.
                 1 => drop(self.full_by(look).await),
                 looks if looks.is_multiple_of(FULL_LOOKS_MAX) => self.end_largest(look).await,
                 _ => (),
@@ -217,7 +218,7 @@ impl Agent {
         }
     }
 
-    /// Looks besides, at the start or after something went.
+    /// Checks the disk immediately. Used at startup and after files have been deleted.
     pub(super) async fn look_for_room(&self) {
         if self.keeps_room() {
             self.look(true).await;
@@ -226,7 +227,8 @@ impl Agent {
         }
     }
 
-    /// Whether the files of a job that ended have to go before anything is told of it.
+    /// Whether the disk is so full that a finished job's files must be deleted before the job is
+    /// reported.
     pub(super) fn lacks_room(&self) -> bool {
         match self.keeps_room() {
             true => self.room.lack().is_some(),
@@ -238,8 +240,8 @@ impl Agent {
         self.config.keeps_room()
     }
 
-    /// Looks now. Where there is too little room, what the store keeps goes if `make` says so, and
-    /// then images that no job wants.
+    /// Measures free space. If space is low and `make` is set, evicts blobs from the store and then
+    /// unused container images.
     async fn look(&self, make: bool) -> Option<Look> {
         loop {
             let look = self.look_once(make).await?;
@@ -281,7 +283,8 @@ impl Agent {
         }
     }
 
-    /// The job whose files a full disk is full of, and what it has. By it are judged those that fail.
+    /// Finds the job that filled the disk and its usage, and records both for classifying later
+    /// failures.
     async fn full_by(&self, look: Look) -> Option<(Arc<Held>, Usage)> {
         let folders = |slot| [self.home.slot(slot), self.home.engine(slot)];
         let running: Vec<(Arc<Held>, [PathBuf; 2])> = (self.held.all().into_iter())
@@ -297,13 +300,13 @@ impl Agent {
             look.full_by(running.into_iter().map(used).collect())
         };
         let (held, used) = blocking(measure).await.ok()??;
-        // Measuring takes a while, in which whoever had most may have left.
+        // Check again, because the largest job may have finished during the measurement.
         self.look(false).await.filter(Look::is_full)?;
         self.room.blame(key(&held.lease), used);
         Some((held, used))
     }
 
-    /// Ends the job that a disk is full of, if others want the disk, too.
+    /// Stops the job that filled the disk, if other jobs are running or waiting.
     async fn end_largest(&self, look: Look) {
         if self.held.leases().len() < 2 && !self.room.has_declined() {
             return;
@@ -316,8 +319,10 @@ impl Agent {
         }
     }
 
-    /// Judges a job that failed in a step while the disk was full: by its own files, or by those of
-    /// others, and then it is worth another try. So is one that failed on a machine which fails.
+    /// Reclassifies the failure of a job whose step failed while the disk was full.
+    ///
+    /// If the job filled the disk itself, its message states that. If other files filled the disk,
+    /// or the agent is unhealthy, the job is marked as lost so that it is retried.
     pub(super) async fn blame_disk(&self, held: &Held, end: JobEnd) -> JobEnd {
         if end.conclusion != Conclusion::Failure || end.lost {
             return end;
@@ -335,12 +340,13 @@ impl Agent {
             return JobEnd { class: Some(FailureClass::AgentLost), lost: true, message, ..end };
         }
         if let Some(look) = self.look(false).await.filter(Look::is_full) {
-            // Also of others, who may end when this job's files are gone.
+            // Record the culprit now. Other failing jobs need it too, and may end after this job's
+            // files are gone.
             self.full_by(look).await;
         }
         let failed = |step: &&StepResult| step.conclusion == Conclusion::Failure.as_str();
         let failed = end.result.steps.iter().find(failed);
-        // What fails before its first step fails at once.
+        // Without a failed step, the job failed during setup, so use the current time.
         let (from_ms, until_ms) =
             failed.map_or((now_ms(), u64::MAX), |step| (step.started_ms, step.finished_ms));
         let full = self.room.seen.lock().full_in(from_ms, until_ms);
@@ -358,7 +364,8 @@ impl Agent {
         }
     }
 
-    /// The same on a person's own machine, where nobody looked meanwhile.
+    /// Returns a message if this job has filled the disk. Used on a developer's machine, where the
+    /// disk is not monitored.
     async fn own_full_disk(&self, held: &Held) -> Option<String> {
         let look = Look::at(&self.config.data_dir).ok().filter(Look::is_full)?;
         let folder = self.home.slot((*held.slot.lock())?);
@@ -375,7 +382,7 @@ fn tell(lack: Option<&String>) {
     }
 }
 
-/// Makes a file that only keeps room, unless it is there.
+/// Creates a placeholder file that reserves `bytes` of disk space, unless the file exists.
 fn keep(path: &Path, bytes: u64) {
     let made = || {
         let file = File::create_new(path)?;

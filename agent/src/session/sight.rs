@@ -1,4 +1,5 @@
-//! What a job is shown of the machine, as far as the kernel allows it.
+//! Chooses the mount view for a job: constant paths, only a private `/tmp`, or the machine as it
+//! is. The choice depends on the job's steps and on what the kernel allows.
 
 use steading_base::blocking;
 use steading_cas::Blobs;
@@ -13,8 +14,8 @@ use crate::supervisor::can_show;
 use crate::view::View;
 use crate::workspace::Workspace;
 
-/// Programs that do not work with paths which only the job knows, or in a user's own namespaces:
-/// those that gain privileges, and those that pass paths on to a service.
+/// Programs that fail with job-private paths or in a user namespace, because they gain privileges
+/// or pass paths to a daemon.
 const NEED_THE_MACHINE: [&str; 11] = [
     "sudo",
     "doas",
@@ -29,12 +30,12 @@ const NEED_THE_MACHINE: [&str; 11] = [
     "nerdctl",
 ];
 
-/// What jobs want to have, for messages.
+/// Descriptions of the two kinds of view, for log messages.
 const CONSTANT: &str = "the same paths everywhere";
 const PRIVATE: &str = "a /tmp of their own";
 
-/// What was found out about this machine, with the first job that wanted it: whether jobs can have
-/// a `/tmp` of their own, and whether they can have the constant paths too.
+/// Whether this machine supports a private `/tmp`, and whether it also supports constant paths.
+/// Each is probed when a job first needs it.
 #[derive(Debug, Default)]
 pub(super) struct Sight {
     private: OnceCell<bool>,
@@ -42,19 +43,24 @@ pub(super) struct Sight {
 }
 
 impl Sight {
-    /// What nearly every job will see, found out before there is one.
+    /// Returns the view that most jobs use, so that it can be prepared before the first job
+    /// arrives.
     pub(super) async fn usual(&self, agent: &Agent, workspace: &Workspace) -> Option<View> {
         let placed = workspace.clone().with_home().placed(true);
         can(&self.constant, agent, &placed, CONSTANT).await.then(|| placed.view())?
     }
 
-    /// Gives a job's folders places of their own in what its steps see. Before its first step.
+    /// Chooses the paths at which a job's steps see its directories. Call this before the first
+    /// step.
     ///
-    /// The constant ones for every job that has a home of its own, as on GitHub: caches know their
-    /// files by these paths. Else only where there is a cached step, for what that writes down of
-    /// its paths has to be true in the others. A job that says that it needs the machine sees that
-    /// as it is: in a `run:`, be it in a comment, in a file of the source that a `run:` names, or in
-    /// the name of an action. But cached steps of a user of its own need the constant ones.
+    /// A job with its own home directory gets constant paths, as on GitHub, because caches identify
+    /// files by path. Other jobs get constant paths only if they have a cached step, whose outputs
+    /// may contain paths that must be valid in other steps.
+    ///
+    /// A job that mentions a program in `NEEDS_HOST_VIEW` sees the machine's real paths. A mention
+    /// counts in a `run:` script (even in a comment), in a source file that such a script
+    /// references, and in an action's name. The exception is a job with cached steps and a
+    /// dedicated user, which always needs constant paths.
     pub(super) async fn place(
         &self,
         agent: &Agent,
@@ -67,7 +73,7 @@ impl Sight {
             RunAs::SelfUser | RunAs::PerSlotUid { .. } => workspace,
         };
         if spec.container.is_some() {
-            // The engine and the container have to find the same there.
+            // Paths must be the same for the engine and inside the container.
             return workspace;
         }
         let caches: Vec<_> = spec.steps.iter().filter_map(|step| step.cache.as_ref()).collect();
@@ -78,7 +84,7 @@ impl Sight {
         }
         let (has_home, is_other) = (workspace.has_home(), workspace.user().is_some());
         let wants = cached || has_home;
-        // Nobody knows what a forge's own runner will be asked to do.
+        // The steps of a forge's official runner are unknown in advance.
         let is_runner = spec.hired.as_ref().is_some_and(|hired| hired.idle_ms.is_some());
         let may_need = is_runner && agent.config.containers != ContainersSetting::None;
         let needs =
@@ -89,7 +95,8 @@ impl Sight {
                 return placed;
             }
         }
-        // Where a service is given paths, it has to find the same there.
+        // Keep the real `/tmp`, because a daemon must be able to resolve the paths that the job
+        // passes to it.
         if needs && !is_other {
             return workspace;
         }

@@ -1,4 +1,5 @@
-//! The places where jobs run, each with a warm supervisor.
+//! The agent's slots. Each slot runs one job at a time, and keeps its supervisor process between
+//! jobs.
 
 use std::ops::{Deref, DerefMut};
 
@@ -10,19 +11,20 @@ use crate::sandbox::mounts::Changes;
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 
-/// One place: a folder, and a user where jobs have users of their own. Never used again once
-/// something of a job cannot be removed from it; another one takes its place then.
+/// One slot: a directory and, if jobs have dedicated users, a user. A slot that cannot be cleaned
+/// after a job is retired and replaced by a new slot.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) index: u32,
     supervisor: Option<Supervisor>,
-    /// Its folders; clean when a job gets it.
+    /// The slot's directories, which are clean when a job gets the slot.
     pub(super) workspace: Option<Workspace>,
-    /// No process of the job saw them.
+    /// True if no process of the job had access to the directories.
     pub(super) unseen: bool,
-    /// The job's processes had mounts of their own.
+    /// True if the job's processes ran in their own mount namespace.
     pub(super) apart: bool,
-    /// Of this agent's mounts, since before those in its folders were last taken off.
+    /// Watches the agent's mount table. The watch starts before the slot's directories are first
+    /// unmounted.
     mounts: Option<Changes>,
 }
 
@@ -31,7 +33,7 @@ impl Slot {
         Self { index, supervisor: None, workspace: None, unseen: false, apart: false, mounts: None }
     }
 
-    /// Whether anybody may have mounted something on this machine since this was asked last.
+    /// Whether the mount table may have changed since the last call.
     pub(super) fn may_be_mounted_over(&mut self) -> bool {
         let Some(mounts) = &self.mounts else {
             self.mounts = Changes::hear().ok();
@@ -40,7 +42,7 @@ impl Slot {
         mounts.were_any()
     }
 
-    /// The supervisor, started if there is none.
+    /// Returns the supervisor, calling `start` if there is none.
     pub(super) fn supervisor(
         &mut self,
         start: impl FnOnce() -> Result<Supervisor, SupervisorError>,
@@ -65,7 +67,7 @@ impl Slot {
         Ok(left)
     }
 
-    /// Ends a supervisor that is of no more use, and with it all that it ran.
+    /// Stops the slot's supervisor and all its processes.
     pub(super) async fn discard(&mut self) {
         if let Some(supervisor) = self.supervisor.take()
             && let Err(error) = supervisor.stop().await
@@ -75,49 +77,50 @@ impl Slot {
     }
 }
 
-/// All places of the agent.
+/// The pool of the agent's slots.
 #[derive(Debug)]
 pub(super) struct Slots {
     state: Mutex<State>,
     permits: Semaphore,
-    /// Indices that there are, used up ones too.
+    /// The total number of slot indices, including retired ones.
     indices: u32,
 }
 
 #[derive(Debug)]
 struct State {
     free: Vec<Slot>,
-    /// Index of the next new one.
+    /// The index for the next replacement slot.
     next: u32,
-    /// Places that jobs are given, or may be.
+    /// The number of usable slots, whether free or busy.
     open: u32,
-    /// Not to be used again, and not looked at yet.
+    /// Retired slots whose processes have not been killed yet.
     spoiled: Vec<Slot>,
 }
 
-/// A place that a job has. Unless it is given back clean, another one replaces it.
+/// A slot that is assigned to a job. When the guard is dropped, the slot is retired and replaced
+/// unless it was released as clean.
 #[derive(Debug)]
 pub(super) struct Place<'a> {
     slots: &'a Slots,
-    /// None once it is given back.
+    /// `None` only after the guard has been dropped.
     slot: Option<Slot>,
-    /// Nothing of the job is left there.
+    /// True if nothing of the job remains in the slot.
     clean: bool,
-    /// Something is that cannot be removed.
+    /// True if the slot has files or processes that cannot be removed.
     spoiled: bool,
     permit: Option<SemaphorePermit<'a>>,
 }
 
 impl Slots {
-    /// `indices`: how many may be used, over all.
+    /// Creates `count` slots. `indices` limits the total number of slots, including replacements.
     pub(super) fn new(count: u32, indices: u32) -> Self {
-        // The lowest is taken first, so that few jobs use few places.
+        // Hand out the lowest index first, so that a lightly loaded agent reuses the same slots.
         let free = (0..count).rev().map(Slot::new).collect();
         let state = State { free, next: count, open: count, spoiled: Vec::new() };
         Self { state: Mutex::new(state), permits: Semaphore::new(count as usize), indices }
     }
 
-    /// Waits for a free place; none where all are used up.
+    /// Waits for a free slot. Returns `None` if all slots have been retired.
     pub(super) async fn take(&self) -> Option<Place<'_>> {
         let permit = self.permits.acquire().await.ok()?;
         let slot = self.state.lock().free.pop().expect("there are as many places as permits");
@@ -130,12 +133,12 @@ impl Slots {
         })
     }
 
-    /// Places that were replaced since this was asked last, with what may run in them.
+    /// Takes the slots retired since the last call. They may still have running processes.
     pub(super) fn spoiled(&self) -> Vec<Slot> {
         std::mem::take(&mut self.state.lock().spoiled)
     }
 
-    /// Whether a place was replaced since the start.
+    /// True if no slot has been retired since startup.
     pub(super) fn are_as_at_first(&self) -> bool {
         let state = self.state.lock();
         state.next == state.open
@@ -145,7 +148,7 @@ impl Slots {
         self.permits.is_closed()
     }
 
-    /// Ends all supervisors. What they run ends with them.
+    /// Stops all supervisors and their processes.
     pub(super) async fn stop(&self) {
         let mut slots = std::mem::take(&mut self.state.lock().free);
         slots.extend(self.spoiled());
@@ -154,12 +157,12 @@ impl Slots {
 }
 
 impl Place<'_> {
-    /// Nothing of the job is left there.
+    /// Returns the slot to the pool as clean.
     pub(super) fn give(mut self) {
         self.clean = true;
     }
 
-    /// Something of the job stays there, so no other job gets the place.
+    /// Marks the slot as impossible to clean, so that no other job uses it.
     pub(super) fn spoil(&mut self) {
         self.spoiled = true;
     }

@@ -1,4 +1,5 @@
-//! What a job has to do with the cache besides what its steps wait for.
+//! Sets up and flushes a job's background cache activity: the uploads of step results, and the
+//! cache proxy for build tools.
 
 use std::sync::Arc;
 
@@ -16,18 +17,18 @@ use crate::tools::JobDoor;
 /// The tokens that a runner bridge's forge issues for one job. They expire with the job.
 const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
 
-/// Of one job. Dropped, all of it ends.
+/// The background cache services of one job. Dropping this value stops them.
 pub(super) struct Stored {
-    /// None where the farm is in this process.
+    /// Uploads step results in the background. `None` if the coordinator runs in this process.
     pub(super) behind: Option<Arc<Behind>>,
-    /// None for a run from before projects.
+    /// The cache proxy. `None` for a run that predates projects.
     pub(super) door: Option<Arc<JobDoor>>,
 }
 
 impl Stored {
     pub(super) fn new(job: &Job, held: &Held, actions: &Actions) -> Self {
         let is_remote = matches!(actions, Actions::Remote(_));
-        // Coordinators say which scopes are the job's.
+        // A remote coordinator derives the job's cache scopes from this name.
         let scope = job.space.project().map(|_| match is_remote {
             true => format!("{}/job-{}", job.space, held.lease.job_id),
             false => format!("{}/trusted", job.space),
@@ -55,7 +56,7 @@ impl Stored {
         Self { behind, door: scope.map(door) }
     }
 
-    /// Waits until the farm has it all, unless the job is to end at once.
+    /// Waits for the pending uploads, unless the job is stopped or cancelled.
     pub(super) async fn finish(self, held: &Held, logs: &JobLogs) {
         let results = async {
             let Some(behind) = &self.behind else { return Vec::new() };

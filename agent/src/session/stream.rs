@@ -1,4 +1,5 @@
-//! One connection to the coordinator: offers come, accepts, renewals and progress go.
+//! The session stream to the leader. The agent receives job offers on it, and sends acceptances,
+//! lease renewals and progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,34 +21,35 @@ use super::held::key;
 use super::{Agent, Identity};
 use crate::supervisor::boottime_ms;
 
-/// Messages on the way to the coordinator.
+/// Maximum number of messages queued for the coordinator.
 const OUTBOX_MAX: usize = 256;
 
-/// Progress reports taken in one go.
+/// Maximum number of progress reports in one batch.
 const PROGRESS_BATCH: usize = OUTBOX_MAX / 4;
 
-/// After some went, how long the next ones gather: a message costs more than a step that is found in the cache.
+/// Minimum delay between partial batches of progress reports. Sending a message costs more than a
+/// step that hits the cache.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(15);
 
-/// How long a coordinator may take to open a session: one that is stopped takes the
-/// request, and says nothing.
+/// Timeout for opening a session. A suspended coordinator accepts the request but never responds.
 const OPEN_MAX: Duration = Duration::from_secs(3);
 
-/// How long a renewal may go unanswered before another coordinator is asked, milliseconds:
-/// a second one was sent meanwhile, and half of the lease is left for the other to answer.
+/// How long a renewal may go unanswered before the agent tries another coordinator, in
+/// milliseconds. By then a second renewal has been sent, and half of the lease remains for the
+/// failover.
 const SILENCE_MS_MAX: u64 = 2 * RENEW_PERIOD_MS - RENEW_PERIOD_MS / 4;
 
 const _: () = assert!(SILENCE_MS_MAX < LEASE_AGENT_MS / 2);
 
 /// How a session ended.
 pub(super) struct Ended {
-    /// The coordinator let the agent in.
+    /// Whether the coordinator accepted the session.
     pub(super) was_welcome: bool,
     pub(super) with: Result<(), Status>,
 }
 
-/// Runs the session until it breaks, another coordinator is to be asked, or `shutdown`.
-/// The attempts that it starts go on in `attempts`.
+/// Runs a session until it fails, the leader changes, or `shutdown` is cancelled. The attempts that
+/// it starts are added to `attempts` and outlive the session.
 pub(super) async fn session(
     agent: &Arc<Agent>,
     identity: Identity,
@@ -80,14 +82,16 @@ pub(super) async fn session(
 
 struct Session<'a> {
     agent: &'a Arc<Agent>,
-    /// Of the coordinator.
+    /// The coordinator's endpoint.
     endpoint: String,
     was_welcome: bool,
-    /// Why the coordinator believes that this agent takes no jobs.
+    /// The reason for not accepting jobs that was last sent to the coordinator. Empty if the agent
+    /// is ready.
     unfit: String,
     outbox: mpsc::Sender<v1::AgentMessage>,
     sequence: u64,
-    /// When each accept or renewal was sent, on CLOCK_BOOTTIME, milliseconds.
+    /// The send time of each unanswered acceptance or renewal, by sequence number, in milliseconds
+    /// on `CLOCK_BOOTTIME`.
     unanswered: BTreeMap<u64, u64>,
 }
 
@@ -120,7 +124,7 @@ impl Session<'_> {
         let mut reports = Vec::new();
         let mut pause = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            // Leases before everything else.
+            // Lease renewals take priority over other work.
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => {
@@ -132,7 +136,7 @@ impl Session<'_> {
                     Some(v1::CoordinatorMessage { message: Some(message) }) => {
                         self.hear(message, attempts).await?;
                     }
-                    // Of a later version: what it says is not for this one.
+                    // Ignore an unknown message type from a newer coordinator.
                     Some(v1::CoordinatorMessage { message: None }) => (),
                     None => return Err(Status::unavailable("the coordinator ended the session")),
                 },
@@ -160,7 +164,8 @@ impl Session<'_> {
             .map_err(|_| Status::unavailable("cannot send messages to the coordinator"))
     }
 
-    /// The next sequence number; the lease counts from now.
+    /// Allocates a sequence number and records the current time, from which the renewed lease is
+    /// measured.
     fn count(&mut self) -> u64 {
         self.sequence += 1;
         self.unanswered.insert(self.sequence, boottime_ms());
@@ -168,7 +173,7 @@ impl Session<'_> {
     }
 
     fn renew(&mut self) -> Result<(), Status> {
-        // A connection that is silent for so long is dead, whatever TCP thinks.
+        // Treat the connection as dead after a long silence, even if TCP still considers it open.
         let oldest = self.unanswered.values().next().copied();
         // If the agent knows only one coordinator, a new session would use the same connection. The
         // agent therefore waits one more renewal period for a TCP retransmission, until about the
@@ -214,7 +219,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Both sides now know what the other knows.
+    /// Handles the coordinator's welcome message by reconciling the leases and resending the
+    /// agent's state.
     async fn welcome(&mut self, welcome: v1::Welcome) -> Result<(), Status> {
         self.was_welcome = true;
         self.agent.config.health.is_connected(true);
@@ -231,11 +237,12 @@ impl Session<'_> {
         }
         self.agent.held.cancel(&welcome.cancelling);
         self.agent.ordered(welcome.empty);
-        // At once: a pool takes an agent that is there for proof of its template.
+        // Report any problem immediately, because a pool treats a connected, healthy agent as proof
+        // that its template works.
         self.tell_if_unfit()?;
         self.renew()?;
         let all = self.agent.held.all().into_iter().map(|held| held.progress());
-        // Leases must find room.
+        // Leave half of the outbox free for lease messages.
         for progress in all.filter(|it| !it.steps.is_empty()).take(OUTBOX_MAX / 2) {
             let _ = self.say(Say::Progress(progress));
         }
@@ -250,13 +257,15 @@ impl Session<'_> {
             true => Some("the agent is shutting down".to_owned()),
             false => self.agent.room.decline(),
         };
-        // What is held already goes on.
+        // Never decline a lease that the agent already holds.
         if let Some(reason) = reason.filter(|_| self.agent.held.get(&lease).is_none()) {
-            // So that its end is told, however soon that is.
+            // Report the reason now, so that the recovery is also reported even if the problem is
+            // brief.
             self.tell_if_unfit()?;
             return self.say(Say::Decline(v1::Decline { lease: Some(lease), reason }));
         }
-        // An offer that is repeated is accepted again: the first accept was lost.
+        // A repeated offer means that the first acceptance was lost, so accept again without
+        // starting a second attempt.
         if let Some(held) = self.agent.held.add(lease) {
             attempts.spawn(attempt(self.agent.clone(), held, offer));
         }
@@ -283,7 +292,8 @@ impl Session<'_> {
         }
     }
 
-    /// From memory to memory: what does not fit is lost.
+    /// Sends progress reports. Progress is best effort, so reports that do not fit into the outbox
+    /// are dropped.
     fn progress(&self, reports: &mut Vec<(v1::Lease, v1::StepProgress)>) {
         let mut by_lease: BTreeMap<_, v1::Progress> = BTreeMap::new();
         for (lease, step) in reports.drain(..) {
@@ -291,14 +301,14 @@ impl Session<'_> {
             progress.lease = Some(lease);
             progress.steps.push(step);
         }
-        // Leases must find room.
+        // Leave half of the outbox free for lease messages.
         let room = self.outbox.capacity().saturating_sub(OUTBOX_MAX / 2);
         for progress in by_lease.into_values().take(room) {
             let _ = self.say(Say::Progress(progress));
         }
     }
 
-    /// Stops what runs and gives it back, while the session keeps the leases alive.
+    /// Stops and returns all jobs, and keeps renewing their leases until that is done.
     async fn drain(
         &mut self,
         attempts: &mut JoinSet<()>,

@@ -1,31 +1,31 @@
-//! For how long a lease lasts.
+//! Tracks a lease's deadline and the time that a job has spent frozen.
 
 use parking_lot::Mutex;
 
 use crate::clock::boottime_ms;
 
-/// Counts the time for which the lease was over: the tree is frozen then.
+/// Accumulates the time during which the lease was expired, and the process tree therefore frozen.
 #[derive(Debug, Default)]
 pub(super) struct LeaseClock {
-    /// When the lease ends on [`boottime_ms`], if one holds the tree; and for how long
-    /// earlier ones were over, milliseconds.
+    /// The lease deadline on [`boottime_ms`], if there is a lease, and the frozen time accumulated
+    /// before that deadline. Both are in milliseconds.
     state: Mutex<(Option<u64>, u64)>,
 }
 
 impl LeaseClock {
-    /// 0: no lease holds the tree.
+    /// Sets the lease deadline. Zero means that there is no lease.
     pub(super) fn lasts_until(&self, at_ms: u64) {
         let lost_ms = self.lost_ms();
         let mut state = self.state.lock();
-        // Never shortened, as in the supervisor.
+        // Like the supervisor, never move the deadline earlier.
         let until = (at_ms > 0).then(|| state.0.map_or(at_ms, |old| old.max(at_ms)));
-        // One that is over already changes nothing: its time is still being counted.
+        // Ignore a deadline that has already passed, because the frozen time is still accumulating.
         if state.0.is_none() || until.is_none_or(|until| until > boottime_ms()) {
             *state = (until, lost_ms);
         }
     }
 
-    /// When the lease ends, if one holds the tree.
+    /// Returns the lease deadline, if there is a lease.
     pub(super) fn until_ms(&self) -> Option<u64> {
         self.state.lock().0
     }

@@ -1,4 +1,4 @@
-//! How a job's processes are ended, and which of them cannot be.
+//! Kills a job's processes, and tracks those that cannot be killed.
 
 use std::fs;
 
@@ -12,40 +12,41 @@ use super::tree::{descendants, has_ended, has_no_child};
 use crate::clock::boottime_ms;
 use crate::process::Leftovers;
 
-/// How often the end of killed processes is looked for, milliseconds; their
-/// parents' ends wake the loop before that.
+/// Interval for polling whether killed processes have exited, in milliseconds.
 const REAP_POLL_MS: u16 = 20;
 
-/// How long killed processes are waited for, milliseconds. Beyond it they hang in
-/// the kernel, and no signal helps.
+/// How long to wait for killed processes, in milliseconds. A process that takes longer is stuck in
+/// the kernel, where no signal helps.
 const KILL_WAIT_MS_MAX: u64 = 10_000;
 
-/// Processes that are told by name; of the others only the number is.
+/// Maximum number of killed processes that are reported by name. The rest are only counted.
 const NAMED_MAX: usize = 20;
 
-/// Ends a supervisor's processes, and knows those that it could not end.
+/// Kills a supervisor's descendants, and remembers those that survived.
 #[derive(Debug)]
 pub(super) struct Reaper {
-    /// That nobody but the job's processes runs as.
+    /// The UID dedicated to the job's processes, if any.
     user: Option<Uid>,
-    /// Given up: they are not waited for again.
+    /// Processes that survived an earlier kill. They are not waited for again.
     given_up: Vec<Pid>,
 }
 
 impl Reaper {
-    /// `user`: that nobody but the processes runs as, which root alone can see to.
+    /// Creates a reaper. `user` is the job's dedicated UID, which is used only if the supervisor
+    /// runs as root.
     pub(super) fn new(user: Option<u32>) -> Self {
         let user = user.filter(|_| geteuid().is_root()).map(Uid::from_raw);
         Self { user: user.filter(|user| !user.is_root()), given_up: Vec::new() }
     }
 
-    /// Whether there is known to be nothing to kill. A user of the job's own may have processes anywhere.
+    /// Whether there is certainly nothing to kill. A dedicated user may have processes outside the
+    /// supervisor's tree.
     pub(super) fn has_nothing(&self) -> bool {
         self.user.is_none() && has_no_child()
     }
 
-    /// Kills everything below this process and waits until it is gone. Returns what that was
-    /// besides `own`, and how those ended.
+    /// Kills all descendants and waits for them to exit. Returns the leftovers other than the
+    /// processes in `own`, and the exit statuses of `own`.
     pub(super) fn end_everything(&mut self, own: &[Pid]) -> (Leftovers, Vec<Reaped>) {
         let give_up_at_ms = boottime_ms() + KILL_WAIT_MS_MAX;
         let mut left = Leftovers::default();
@@ -68,7 +69,7 @@ impl Reaper {
             }
             let may_not = kill_all(&tree);
             if new.is_empty() {
-                // All are told; wait for the kernel to end them.
+                // Every process has been signalled. Wait for the kernel to remove them.
                 let stays = |pid: &Pid| may_not.contains(pid) || has_ended(*pid);
                 if tree.iter().all(stays) || boottime_ms() >= give_up_at_ms {
                     self.give_up(&tree, &mut left);
@@ -76,12 +77,12 @@ impl Reaper {
                 }
                 let _ = poll(&mut [], PollTimeout::from(REAP_POLL_MS));
             } else if !told.is_empty() {
-                // They start others faster than these are found.
+                // The job forks faster than the tree can be scanned.
                 self.sweep();
             }
             told.extend(new);
         }
-        // Whoever is not below this process any more.
+        // Also kill the user's processes that are no longer descendants of the supervisor.
         self.sweep();
         (left, ended)
     }
@@ -98,12 +99,11 @@ impl Reaper {
         self.given_up.extend(tree);
     }
 
-    /// Kills all that runs as the job's user, which no fork outruns: the kernel takes them all
-    /// at once.
+    /// Kills all processes of the job's user with one system call, which a fork bomb cannot outrun.
     fn sweep(&self) {
         let (Some(user), root) = (self.user, Uid::from_raw(0)) else { return };
-        // It must not be root who kills: the signal would reach everybody. Root stays behind as
-        // the saved id, by which this process comes back.
+        // Switch to the job's user first, because `kill(-1)` as root would hit every process. Root
+        // remains the saved UID, which allows switching back.
         if setresuid(user, user, root).is_err() {
             return;
         }
@@ -114,21 +114,22 @@ impl Reaper {
     }
 }
 
-/// Kills them, and returns those that this process may not signal: set-uid programs made them
-/// another user's.
+/// Sends SIGKILL to `pids`. Returns the processes that the supervisor may not signal, because a
+/// set-uid binary changed their user.
 fn kill_all(pids: &[Pid]) -> Vec<Pid> {
     let may_not = |pid: &&Pid| kill(**pid, Signal::SIGKILL) == Err(Errno::EPERM);
     pids.iter().filter(may_not).copied().collect()
 }
 
-/// Whether no capability of root is left to this process: a kernel may be told to keep them.
+/// Whether this process has no effective capabilities. The kernel can be configured to keep them
+/// across a UID change.
 fn has_no_rights() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let rights = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     rights.is_some_and(|rights| rights.trim().bytes().all(|digit| digit == b'0'))
 }
 
-/// For people.
+/// Formats a process for log messages.
 fn name_of(pid: Pid) -> String {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     format!("pid ({pid}) ({})", name.trim())

@@ -1,8 +1,8 @@
-//! What agent and supervisor say to each other: frames of a length (four bytes,
-//! little-endian), a kind (one byte) and a payload, over two pipes.
+//! The protocol between the agent and a supervisor, over two pipes. Each frame has a four-byte
+//! little-endian length, a kind byte and a payload.
 //!
-//! The two may be of different versions: a supervisor is started by the program's path, where an upgrade puts the new
-//! one while the agent goes on. So a kind keeps its bytes.
+//! The two sides may be of different versions, because an upgrade can replace the binary while the
+//! agent is running. The encoding of an existing kind must therefore never change.
 
 use std::io;
 
@@ -11,52 +11,55 @@ use serde::{Deserialize, Serialize};
 use crate::process::{Command, Exit, Leftovers, Stream};
 use crate::view::View;
 
-/// Largest frame, bytes: above the kernel's bound for arguments and environment
-/// (2 MiB), escaped as JSON.
+/// Maximum frame size, in bytes. It covers the kernel's 2 MiB limit on arguments and environment,
+/// after JSON escaping.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 20;
 
-/// Largest piece of output in one frame, bytes: what a pipe holds.
+/// Maximum amount of output in one frame, in bytes. This is the capacity of a pipe.
 pub(crate) const OUTPUT_FRAME_BYTES_MAX: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 5;
 
-/// Which of the processes that run is meant.
+/// Identifies one of the commands that run concurrently under a supervisor.
 pub(crate) type Line = u32;
 
-/// What the agent says.
+/// A message from the agent to the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// Run this process.
+    /// Runs a command.
     Run(Line, Command),
-    /// Stop the process that runs there, and what it started.
+    /// Cancels a command and its descendants.
     Cancel(Line),
-    /// The lease lasts until then, milliseconds on CLOCK_BOOTTIME; 0: no lease holds it.
+    /// Sets the lease deadline, in milliseconds on `CLOCK_BOOTTIME`. Zero means that there is no
+    /// lease.
     Deadline(u64),
-    /// What the job's processes shall see of the machine. Before the first of them.
+    /// Sets the job's mount view. It must precede the job's first command.
     Show(View),
-    /// Make that now, and not with the first process.
+    /// Sets up the mount view immediately instead of with the first command.
     Enter,
-    /// Kill whatever is left of the job.
+    /// Kills the job's remaining processes.
     EndJob,
-    /// The same behind [`Report::Last`], without an answer.
+    /// Ends the job without a response. Used after [`Report::NothingLeft`].
     Leave,
-    /// The lease is no more: kill everything at once.
+    /// Kills all processes immediately, because the lease was revoked.
     Fence,
-    /// The machine is about to go: what runs is cancelled, now or later, and gets less time.
+    /// Cancels current and future commands with a shorter grace period, because the machine is
+    /// about to shut down.
     Hurry,
 }
 
-/// What the supervisor says.
+/// A message from the supervisor to the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
     Output(Line, Stream, Vec<u8>),
-    /// All has been told that both streams held at one moment.
+    /// All output that both streams held at one moment has been sent.
     Flush(Line),
-    /// Before its end: if the job ended now, there would be nothing to kill, and nothing to tell.
+    /// Sent before a command's exit status if the job has no other processes, so that ending the
+    /// job would have nothing to kill or report.
     Last(Line),
     Exited(Line, Exit),
     NotStarted(Line, NotStarted),
-    /// The job's tree is gone, but for what is told to stay.
+    /// The job's processes are gone, except for the listed survivors.
     JobEnded(Leftovers),
     Frozen,
     Thawed,
@@ -106,7 +109,7 @@ impl Order {
 }
 
 impl Report {
-    /// Whom it is for; none: whoever looks after all.
+    /// Returns the command that this report concerns, or `None` if it concerns the whole job.
     pub(super) fn line(&self) -> Option<Line> {
         match self {
             Self::Output(line, ..)
@@ -150,18 +153,18 @@ impl Report {
     }
 }
 
-/// Bytes received so far, from which whole frames are taken.
+/// Buffers received bytes and splits them into frames.
 #[derive(Debug, Default)]
 pub(crate) struct FrameBuffer {
     bytes: Vec<u8>,
-    /// How much of `bytes` is taken already.
+    /// The number of leading bytes that have already been decoded.
     taken: usize,
 }
 
 impl FrameBuffer {
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
-        // What is left is part of one frame; without this, a stream whose frames never end
-        // where a read does would be kept whole.
+        // Drop the decoded bytes. Otherwise the buffer would grow without limit if frames never
+        // ended at a read boundary.
         if self.taken == self.bytes.len() || self.taken >= OUTPUT_FRAME_BYTES_MAX {
             self.bytes.drain(..self.taken);
             self.taken = 0;
@@ -169,12 +172,12 @@ impl FrameBuffer {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next order, if it has arrived whole.
+    /// Returns the next request, if its frame is complete.
     pub(crate) fn order(&mut self) -> io::Result<Option<Order>> {
         self.next(Order::decode)
     }
 
-    /// The next report, if it has arrived whole.
+    /// Returns the next report, if its frame is complete.
     pub(crate) fn report(&mut self) -> io::Result<Option<Report>> {
         self.next(Report::decode)
     }
@@ -199,7 +202,7 @@ impl FrameBuffer {
 
 fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + payload.len());
-    // A payload is bounded by what its maker may put into it, far below 4 GiB.
+    // The cast is safe, because senders limit payloads to far less than 4 GiB.
     bytes.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     bytes.push(kind);
     bytes.extend_from_slice(payload);

@@ -1,5 +1,5 @@
-//! Processes of a user that is in several groups: the standard library lets a process leave its
-//! groups, and join none.
+//! Runs a process as a user with supplementary groups. The standard library can clear a child's
+//! supplementary groups, but cannot set them.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -7,18 +7,21 @@ use std::process::{Command, ExitCode};
 
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 
-/// The hidden sub-command that goes on as somebody else: `USER,GROUP,GROUP… NAME=VALUE… -- PROGRAM…`.
+/// The hidden subcommand that switches user and executes a program:
+/// `UID,GID,GID… NAME=VALUE… -- PROGRAM…`.
 pub(crate) const SUB_COMMAND: &str = "__as";
 
-/// Ends the variables.
+/// Separates the variables from the program.
 const END: &str = "--";
 
-/// Whether a variable is for how programs are loaded: the system's own may not fit this one.
+/// Whether a variable configures the dynamic loader. Such variables are meant for the target
+/// program, and could break this binary.
 pub(super) fn is_for_loader((name, _): &&(String, String)) -> bool {
     name.starts_with("LD_")
 }
 
-/// The words that have this program go on as somebody, who finds such variables all the same.
+/// Returns the subcommand's arguments. Loader variables are passed as arguments, so that they apply
+/// only to the target program.
 pub(super) fn words(
     (user, group): (u32, u32),
     groups: &[u32],

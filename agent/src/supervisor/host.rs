@@ -1,8 +1,9 @@
-//! The supervisor process itself: one thread, one poll loop, no runtime.
+//! The main loop of the supervisor process. It is single-threaded and uses `poll` without an async
+//! runtime.
 //!
-//! It stands between the agent and a job's processes. When the agent is gone it
-//! kills them; when the lease is over it stops them until the agent brings a new
-//! deadline; so they never outlive the right to run, whatever happens to the agent.
+//! The supervisor kills the job's processes when the agent disappears. When the lease expires, it
+//! freezes them until the agent sends a new deadline. The processes therefore never run without a
+//! valid lease, whatever happens to the agent.
 
 use std::fs::{self, File};
 use std::io::{self, PipeReader, Read, Write};
@@ -27,20 +28,20 @@ use crate::clock::boottime_ms;
 use crate::process::{Command, Exit, Leftovers};
 use crate::view::Namespaces;
 
-/// Output that waits for the agent, bytes; beyond it the job's pipe is not read,
-/// so that a job cannot fill the supervisor's memory.
+/// Maximum amount of output buffered for the agent, in bytes. Beyond this limit the job's pipes are
+/// not read, so a job cannot exhaust the supervisor's memory.
 const BACKLOG_BYTES_MAX: usize = 1 << 20;
 
-/// How much of a pipe is read in the end, bytes: what it can hold. A child that was left
-/// behind may go on writing for ever.
+/// Maximum amount read from a pipe after its command has exited, in bytes. This is the most that a
+/// pipe can hold. A background process could otherwise keep writing forever.
 const LAST_WORDS_BYTES_MAX: usize = 1 << 20;
 
-/// Longest sleep while a deadline stands, milliseconds: poll's clock stands still
-/// while the machine sleeps, the deadline's does not.
+/// Maximum poll timeout while a timer is pending, in milliseconds. Deadlines advance during
+/// suspend, but poll's clock does not.
 const DEADLINE_POLL_MS_MAX: u64 = 500;
 
-/// By how much rather a job's process is killed for want of memory than its supervisor,
-/// which is in the same control group.
+/// The `oom_score_adj` of job processes. It makes the kernel kill them before the supervisor, which
+/// shares their cgroup.
 const OOM_SCORE: &str = "500";
 
 /// Runs the supervisor until the agent closes its pipe.
@@ -64,29 +65,29 @@ struct Host {
     inbox: FrameBuffer,
     reports: File,
     backlog: Vec<u8>,
-    /// What any pipe is read into.
+    /// The read buffer for all pipes.
     bytes: Vec<u8>,
-    /// Readable once a child has ended.
+    /// Becomes readable when a child exits.
     children: UnixStream,
-    /// One of a line at most.
+    /// The running commands, at most one per command ID.
     running: Vec<Running>,
-    /// They wait for the thaw.
+    /// Commands received while frozen, which start when the job resumes.
     waiting: Vec<(Line, Command)>,
-    /// Whoever is told to end gets less time than else.
+    /// Set during a shutdown, when cancelled commands get a shorter grace period.
     hurry: bool,
-    /// Pipes of ended processes whose children still hold them: read and dropped,
-    /// so that a server which a step left running does not die of SIGPIPE.
+    /// Pipes of finished commands that background processes still hold open. Their output is read
+    /// and discarded, so that a server left running by a step does not get SIGPIPE.
     strays: Vec<PipeReader>,
-    /// On CLOCK_BOOTTIME; none while no lease holds the tree.
+    /// The lease deadline on `CLOCK_BOOTTIME`, or `None` if there is no lease.
     deadline_ms: Option<u64>,
     frozen_since_ms: Option<u64>,
-    /// Its own inclination to be killed for want of memory, where it shares that with jobs.
+    /// The supervisor's own `oom_score_adj`, if it shares a cgroup with its jobs.
     oom_score: Option<String>,
-    /// As in [`Options`].
+    /// The process limit from [`Options`].
     processes: Option<u64>,
     namespaces: Namespaces,
     reaper: Reaper,
-    /// As it was at the start.
+    /// The inheritable process settings at startup.
     inherited: Inherited,
 }
 
@@ -95,7 +96,8 @@ impl Host {
         let (children, oom_score) = settle(options)?;
         let orders = File::from(io::stdin().as_fd().try_clone_to_owned()?);
         let reports = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        // Whoever writes to what this process writes to, as to `/proc/1/fd/1`, says nothing to the agent.
+        // Redirect the standard streams, so that writes to a path such as `/proc/1/fd/1` cannot
+        // inject messages to the agent.
         let nothing = File::options().read(true).write(true).open("/dev/null")?;
         dup2_stdin(&nothing)?;
         dup2_stdout(&nothing)?;
@@ -164,7 +166,7 @@ impl Host {
         }
         let any = |fd: &PollFd<'_>| fd.any().unwrap_or(false);
         Ok(Ready {
-            // Nobody reads the reports any more.
+            // The agent has closed the read end of the report pipe.
             agent_gone: fds[2].revents().is_some_and(|flags| flags.contains(PollFlags::POLLERR)),
             orders: any(&fds[0]),
             output: reads_on || fds[first_pipe..first_stray].iter().any(any),
@@ -194,7 +196,7 @@ impl Host {
         }
     }
 
-    /// Takes what the agent says. False: it has closed the pipe.
+    /// Reads and handles the agent's requests. Returns false if the agent has closed the pipe.
     fn read_orders(&mut self) -> io::Result<bool> {
         loop {
             match self.orders.read(&mut self.bytes) {
@@ -206,7 +208,8 @@ impl Host {
             }
         }
         while let Some(order) = self.inbox.order()? {
-            // Nothing starts behind a deadline that came with it, and is over.
+            // Check the deadline first, so that no command starts after an expired deadline in the
+            // same batch.
             self.keep_time();
             self.obey(order)?;
         }
@@ -232,7 +235,7 @@ impl Host {
                 self.thaw()?;
             }
             Order::Deadline(at_ms) => {
-                // Never shortened: an older renewal may be overtaken by a newer one.
+                // Never move the deadline earlier, because renewals can arrive out of order.
                 let at_ms = self.deadline_ms.map_or(at_ms, |old| old.max(at_ms));
                 self.deadline_ms = Some(at_ms);
                 if at_ms > boottime_ms() {
@@ -251,7 +254,7 @@ impl Host {
         Ok(())
     }
 
-    /// Of the job no process is left.
+    /// Resets the per-job state once all of the job's processes are gone.
     fn leave(&mut self) -> io::Result<()> {
         self.strays.clear();
         self.hurry = false;
@@ -264,7 +267,8 @@ impl Host {
         if !command.outside {
             self.namespaces.enter()?;
         }
-        // Born with it: a process that is told later may have children by then.
+        // Set the score before spawning, so that the child inherits it. Setting it afterwards could
+        // miss the child's own children.
         if self.oom_score.is_some() {
             let _ = fs::write(OOM_SCORE_FILE, OOM_SCORE);
         }
@@ -305,7 +309,7 @@ impl Host {
         }
     }
 
-    /// Kills everything because the lease is no more.
+    /// Kills all processes because the lease is lost.
     fn fence(&mut self) {
         for (line, _) in std::mem::take(&mut self.waiting) {
             self.report(&Report::Exited(line, Exit { fenced: true, ..Exit::default() }));
@@ -318,7 +322,7 @@ impl Host {
         self.deadline_ms = None;
     }
 
-    /// Kills the whole tree, and tells the end of the processes that ran.
+    /// Kills the whole process tree, and reports the exit of each running command.
     fn end_everything(&mut self) -> Leftovers {
         let own: Vec<Pid> = self.running.iter().filter_map(Running::pid).collect();
         let (left, ended) = self.reaper.end_everything(&own);
@@ -347,14 +351,15 @@ impl Host {
         Ok(())
     }
 
-    /// Does what is due: freezes, kills, ends the time of a process.
+    /// Handles expired timers: the lease deadline, the limit on frozen time, and command timeouts.
     fn keep_time(&mut self) {
         let now = boottime_ms();
         if let Some(since) = self.frozen_since_ms {
             if now >= since.saturating_add(FROZEN_MS_MAX) {
                 self.fence();
             } else {
-                // Somebody else may have let one of them go on, or one was forked too fast.
+                // Send SIGSTOP again, because a process may have been resumed externally or forked
+                // during the freeze.
                 stop_all(Pid::this());
             }
             return;
@@ -377,7 +382,7 @@ impl Host {
     }
 
     fn tell_if_over(&mut self) {
-        // Who is frozen writes nothing, so it is not waited for.
+        // Stop the clock while frozen, because frozen processes cannot finish writing their output.
         let now = self.frozen_since_ms.unwrap_or_else(boottime_ms);
         self.tell_ends(|running| running.is_over(now));
     }
@@ -388,7 +393,7 @@ impl Host {
         }
     }
 
-    /// Reports a process as ended, after its last output.
+    /// Sends a command's remaining output, followed by its exit status.
     fn tell_end(&mut self, mut running: Running) {
         let line = running.line;
         for (stream, mut pipe) in running.pipes.drain(..) {
@@ -445,7 +450,7 @@ impl Host {
     }
 }
 
-/// Which of the sources have something.
+/// The event sources that `poll` reported as ready.
 struct Ready {
     agent_gone: bool,
     orders: bool,

@@ -1,4 +1,4 @@
-//! What a supervisor is told of its lease.
+//! Sends lease updates to a supervisor and to the supervisors in the job's containers.
 
 use std::fmt;
 use std::io;
@@ -15,19 +15,21 @@ use super::clock::LeaseClock;
 use super::frames::Order;
 use crate::process::SupervisorError;
 
-/// How long any supervisor may take to take an order.
+/// Timeout for writing a request to a supervisor.
 const TAKES_MAX: Duration = Duration::from_secs(25);
 
-/// Tells a supervisor about its lease while it runs something. Cloned freely.
+/// A handle for updating a supervisor's lease while commands run. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaseHandle {
     pub(super) orders: Arc<Mutex<Option<Orders>>>,
     clock: Arc<LeaseClock>,
-    /// Nothing runs there, and it knows of no lease: it hears of the deadline with its next order, and sleeps until then.
+    /// True while the supervisor has no job. The deadline is then sent with the next request, which
+    /// avoids waking the supervisor.
     is_idle: Arc<AtomicBool>,
-    /// The job's containers, which hear the same.
+    /// The job's containers, which receive the same updates.
     containers: Arc<Mutex<Containers>>,
-    /// What runs there ends after all else: it hears of no hurry.
+    /// True if the supervisor runs a service for the job, such as its container engine. Such a
+    /// supervisor ends last, and is not sent shutdown notices.
     serves: bool,
 }
 
@@ -44,56 +46,58 @@ impl LeaseHandle {
         Self { orders, clock, is_idle, containers, serves: false }
     }
 
-    /// Its supervisor has just been started, or has ended a job.
+    /// Records that the supervisor has just started or has ended a job.
     pub(super) fn mark_idle(&self) {
         self.is_idle.store(true, Ordering::SeqCst);
     }
 
-    /// The lease lasts until `at_ms` on CLOCK_BOOTTIME ([`boottime_ms`]); then the
-    /// tree is frozen until a later deadline comes.
+    /// Extends the lease to `at_ms` on `CLOCK_BOOTTIME` ([`boottime_ms`]). At that time the process
+    /// tree is frozen until a later deadline arrives.
     ///
     /// # Errors
     ///
-    /// [`SupervisorError::Gone`]: the process is gone, and what ran under it with it.
+    /// [`SupervisorError::Gone`] if the supervisor has exited. Its processes are then gone too.
     pub async fn deadline(&self, at_ms: u64) -> Result<(), SupervisorError> {
         self.clock.lasts_until(at_ms);
         self.tell(&Order::Deadline(at_ms)).await
     }
 
-    /// Its job has ended.
+    /// Clears the deadline at the end of a job.
     pub(super) fn forget(&self) {
         self.clock.lasts_until(0);
     }
 
-    /// The lease is no more: everything is killed at once.
+    /// Kills all processes immediately, because the lease is lost.
     ///
     /// # Errors
     ///
-    /// [`SupervisorError::Gone`]: the process is gone, and what ran under it with it.
+    /// [`SupervisorError::Gone`] if the supervisor has exited. Its processes are then gone too.
     pub async fn fence(&self) -> Result<(), SupervisorError> {
         self.tell(&Order::Fence).await
     }
 
-    /// The machine is about to go: what runs is cancelled, and gets less time to end than else.
+    /// Cancels the running commands with a shorter grace period, because the machine is about to
+    /// shut down.
     ///
     /// # Errors
     ///
-    /// [`SupervisorError::Gone`]: the process is gone, and what ran under it with it.
+    /// [`SupervisorError::Gone`] if the supervisor has exited. Its processes are then gone too.
     pub async fn hurry(&self) -> Result<(), SupervisorError> {
         self.tell(&Order::Hurry).await
     }
 
-    /// How long the tree has been frozen in all, because the lease was over.
+    /// Returns the total time for which the process tree was frozen because the lease had expired.
     pub fn frozen(&self) -> Duration {
         Duration::from_millis(self.clock.lost_ms())
     }
 
-    /// The same, of a supervisor whose processes serve the job's others.
+    /// Marks the handle as belonging to a supervisor that runs a service for the job's other
+    /// processes.
     pub(crate) fn of_server(self) -> Self {
         Self { serves: true, ..self }
     }
 
-    /// What is told of the lease from now on, a container of the job hears, too.
+    /// Forwards all future lease updates to the supervisor of one of the job's containers.
     pub(crate) async fn takes_along(&self, container: Self) {
         let deadline_ms = self.clock.until_ms();
         if let Some(at_ms) = deadline_ms {
@@ -108,7 +112,7 @@ impl LeaseHandle {
         containers.told.push(Told { news, clock, serves });
     }
 
-    /// The job's containers are over.
+    /// Stops forwarding lease updates to the job's containers.
     pub(crate) async fn leaves_behind(&self) {
         *self.containers.lock().await = Containers::default();
     }
@@ -125,7 +129,7 @@ impl LeaseHandle {
                 _ => (),
             });
         }
-        // The clock is set by now, and the next order is sent with what it says.
+        // The deadline is stored in the clock, and is sent with the next request.
         if matches!(order, Order::Deadline(_)) && self.is_idle.load(Ordering::SeqCst) {
             return Ok(());
         }
@@ -154,8 +158,8 @@ impl LeaseHandle {
     }
 }
 
-/// Those that hear of the lease, each from a task of its own: what runs there is the job's, and need
-/// not listen.
+/// The containers that receive lease updates. Each has its own task, because a job can stop its
+/// container from reading.
 #[derive(Debug, Default)]
 struct Containers {
     told: Vec<Told>,
@@ -169,7 +173,7 @@ struct Told {
     serves: bool,
 }
 
-/// What a container has to know by now.
+/// The latest lease state to send to a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct News {
     deadline_ms: Option<u64>,
@@ -177,7 +181,7 @@ struct News {
     fence: bool,
 }
 
-/// Tells a container what is new, when it listens.
+/// Sends changes of the lease state to a container, as fast as the container reads them.
 async fn tell(container: LeaseHandle, mut news: watch::Receiver<News>) {
     let mut heard = News::default();
     loop {
@@ -189,7 +193,7 @@ async fn tell(container: LeaseHandle, mut news: watch::Receiver<News>) {
             (now.fence && !heard.fence).then_some(Order::Fence),
         ];
         for order in orders.iter().flatten() {
-            // If it is gone, whoever uses it says so.
+            // The code that runs commands in the container reports its loss.
             if let Err(error) = container.send(order).await {
                 return tracing::debug!(%error, "cannot send a lease update to a container");
             }

@@ -1,8 +1,8 @@
-//! The supervisor: a small process between the agent and a job's processes.
+//! The supervisor, a small process between the agent and a job's processes.
 //!
-//! One per slot, kept warm. It is this very program, started again under a hidden
-//! sub-command ([`crate::hidden_main`]). When the pipe to the agent closes it kills
-//! the job's processes; when the lease is over it stops them.
+//! Each slot has one supervisor, which is reused across jobs. It is the agent's own binary,
+//! re-executed with a hidden subcommand (see [`crate::hidden_main`]). The supervisor kills the
+//! job's processes when its pipe to the agent closes, and freezes them when the lease expires.
 
 mod clock;
 mod end;
@@ -40,29 +40,32 @@ use crate::limits::{Confinement, GROUP_FLAG, SlotGroup};
 use crate::process::{Command, Exit, Leftovers, OutputSink, SupervisorError};
 use crate::view::{self, View};
 
-/// After [`SUB_COMMAND`]: nothing that is started may gain privileges (set-uid).
+/// Supervisor flag that keeps child processes from gaining privileges, for example through set-uid
+/// binaries.
 const RESTRICT_FLAG: &str = "--no-new-privileges";
 
-/// Before a number: most processes of the user that its processes run as.
+/// Supervisor flag that sets the process limit of the job's user.
 const PROCESSES_FLAG: &str = "--processes=";
 
-/// How long a line may stay open before it is shown without its end.
+/// How long an unterminated line of output is held back before it is displayed.
 const OPEN_LINE_WAIT: Duration = Duration::from_millis(250);
-/// Before the user id that nobody but its processes runs as.
+/// Supervisor flag that names the UID dedicated to the supervisor's jobs.
 const USER_FLAG: &str = "--user=";
 
-/// Before a [`View`] as JSON: it only finds out whether that can be had.
+/// Supervisor flag that takes a [`View`] as JSON. The process only tests whether the view can be
+/// set up, and exits.
 const TRY_FLAG: &str = "--try=";
 
-/// How long a supervisor may take to end a job, or itself, milliseconds: longer than it waits
-/// for what it killed, on a machine that stands still meanwhile. Somebody stopped it then.
+/// Timeout for the supervisor to end a job or to exit, in milliseconds. It exceeds the supervisor's
+/// own wait for killed processes, even on a stalled machine. A supervisor that takes longer has
+/// probably been suspended.
 const END_MS_MAX: u64 = 60_000;
 
-/// How long the supervisor of a container may say nothing of a process that should have ended: an
-/// engine that hangs passes nothing on. Longer than the process may take.
+/// How long to wait for a container's supervisor to report a process that should have exited. A
+/// hung engine forwards no messages. The value exceeds the process's grace period.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
 
-/// The body of the hidden sub-command.
+/// Entry point of the supervisor's hidden subcommand.
 pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
     let mut options = start::Options::default();
     for argument in arguments.iter().filter_map(|argument| argument.to_str()) {
@@ -81,11 +84,12 @@ pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
     host::main(&options)
 }
 
-/// Finds out whether processes here can be shown this, by trying. Blocks.
+/// Tests whether `view` can be set up on this machine, by trying it in a child process. This
+/// function blocks.
 ///
 /// # Errors
 ///
-/// Why not, for people.
+/// A message for the user that explains the failure.
 pub(crate) fn can_show(program: &[String], view: &View) -> Result<(), String> {
     let (name, arguments) = program.split_first().ok_or("no program to run the check with")?;
     let json = serde_json::to_string(view).map_err(|error| error.to_string())?;
@@ -101,32 +105,33 @@ pub(crate) fn can_show(program: &[String], view: &View) -> Result<(), String> {
     }
 }
 
-/// Where a supervisor is told what to do.
+/// The stream on which a supervisor receives requests.
 pub(crate) type Orders = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// Where it tells what happens.
+/// The stream on which a supervisor sends reports.
 pub(crate) type Reports = Box<dyn AsyncRead + Send + Unpin>;
 
-/// The agent's end of one supervisor process. Dropping it kills what runs under it.
+/// The agent's handle to a supervisor process. Dropping it kills the supervised processes.
 pub struct Supervisor {
-    /// None: it is process 1 of a container, and ends with its input, or it is another one's.
+    /// The child process. `None` if the supervisor is process 1 of a container, or if another
+    /// handle owns it.
     process: Option<Child>,
-    /// Of the process.
+    /// The supervisor's process ID on this machine.
     id: Option<u32>,
     lease: LeaseHandle,
     ear: Ear,
-    /// Something was started since the last end of a job.
+    /// Whether a process has been started since the last job ended.
     ran: bool,
-    /// What the job's processes see, where that is not the machine as it is.
+    /// The mount view of the job's processes. `None` shows the machine as it is.
     view: Option<View>,
-    /// Some process of the job saw that, or the machine as it is.
+    /// Whether a process of the job had access to the job's directories.
     seen: bool,
     bound: bool,
-    /// Nothing was left when the last process that this ran had ended.
+    /// Whether no processes remained when the last command exited.
     is_empty: bool,
-    /// Others may run something of the job at any time: see [`Supervisor::beside`].
+    /// Whether other handles may run commands for the job; see [`Supervisor::concurrent_handle`].
     is_shared: bool,
-    /// That its processes are in.
+    /// The cgroup of the supervised processes.
     group: Option<SlotGroup>,
 }
 
@@ -137,12 +142,12 @@ impl fmt::Debug for Supervisor {
 }
 
 impl Supervisor {
-    /// Starts the process. `program` is how to start this program again, without the
-    /// sub-command; `environment` is added to the supervisor's own, to tell it apart.
+    /// Starts a supervisor process. `program` is the command that re-executes this binary, without
+    /// the subcommand. `environment` holds variables that identify the supervisor.
     ///
     /// # Errors
     ///
-    /// [`SupervisorError::Start`]: the program is not there or may not be executed.
+    /// [`SupervisorError::Start`] if the program is missing or not executable.
     pub fn start(
         program: &[String],
         environment: &[(String, String)],
@@ -172,7 +177,8 @@ impl Supervisor {
         Ok(Self { process: Some(process), id, group, ..supervisor })
     }
 
-    /// One that runs already, and ends when its orders do.
+    /// Creates a handle to a supervisor that is already running. The supervisor exits when `orders`
+    /// is closed.
     pub(crate) fn over(orders: Orders, reports: Reports) -> Self {
         let lease = LeaseHandle::new(orders);
         Self {
@@ -190,16 +196,16 @@ impl Supervisor {
         }
     }
 
-    /// It is in this group, though nobody started it there.
+    /// Records the cgroup of a supervisor that was placed in it by a container engine.
     pub(crate) fn held_by(&mut self, group: Option<SlotGroup>) {
         self.group = group;
     }
 
-    /// Another way to run something under the same process, at the same time.
+    /// Returns a second handle that can run commands under the same supervisor concurrently.
     ///
     /// # Errors
     ///
-    /// The process is gone.
+    /// The supervisor has exited.
     pub(crate) async fn beside(&mut self) -> Result<Self, SupervisorError> {
         let ear = self.ear.another();
         self.is_shared = true;
@@ -221,30 +227,31 @@ impl Supervisor {
         })
     }
 
-    /// The job's processes see its folders from now on.
+    /// Records that the job's processes have access to its directories.
     fn see(&mut self) {
         self.seen = true;
         self.bound |= self.view.is_some() && !geteuid().is_root();
     }
 
-    /// What goes before the first process of a job.
+    /// Returns the encoded request that sets the mount view, if this is the job's first command.
     fn first_order(&mut self) -> Vec<u8> {
         let is_first = !std::mem::replace(&mut self.ran, true);
         let view = self.view.as_ref().filter(|_| is_first);
         view.map(|view| Order::Show(view.clone()).encode()).unwrap_or_default()
     }
 
-    /// Waits until it has done what it was told so far.
+    /// Waits until the supervisor has processed all earlier requests.
     pub(crate) async fn answers(&mut self) -> Result<(), SupervisorError> {
         self.ran = true;
         self.end_job().await.map(drop)
     }
 
-    /// A job without processes, whose mounts the next one gets if it is to see the same.
+    /// Sets up `view` in an empty job, so that the next job with the same view can reuse the
+    /// mounts.
     ///
     /// # Errors
     ///
-    /// They cannot be made: the supervisor is of no more use.
+    /// The mounts cannot be created. The supervisor is then unusable.
     pub async fn rehearse(&mut self, view: Option<View>) -> Result<(), SupervisorError> {
         self.show(view);
         self.see();
@@ -253,48 +260,49 @@ impl Supervisor {
         self.answers().await
     }
 
-    /// To tell about the lease while something runs.
+    /// Returns a handle for updating the lease while a command runs.
     pub fn lease(&self) -> LeaseHandle {
         self.lease.clone()
     }
 
-    /// Process id of the supervisor, where that is on this machine.
+    /// Returns the supervisor's process ID, or `None` if it runs in a container.
     pub fn id(&self) -> Option<u32> {
         self.id
     }
 
-    /// What the processes of the next job shall see; none: the machine as it is. Made with the
-    /// first of them.
+    /// Sets the mount view of the next job. `None` shows the machine as it is. The mounts are
+    /// created with the job's first process.
     pub fn show(&mut self, view: Option<View>) {
         self.view = view;
     }
 
-    /// Whether a process of the job could see the job's folders: what ran in sandboxes could not.
+    /// Whether a process of the job had access to the job's directories. Sandboxed processes do not
+    /// count.
     pub fn was_seen(&self) -> bool {
         self.seen
     }
 
-    /// Whether it was bound to a user's own namespaces, from which there is no way back: set-uid
-    /// programs do nothing there, so other jobs want another supervisor.
+    /// Whether the supervisor has entered a user namespace, which it cannot leave. Set-uid binaries
+    /// do not work there, so a job without a view needs a new supervisor.
     pub fn is_bound(&self) -> bool {
         self.bound
     }
 
-    /// Whether the job is known to have no process on this machine.
+    /// Whether the job is known to have no remaining processes on this machine.
     pub(crate) fn has_left_nothing(&self) -> bool {
         self.process.is_some() && (!self.ran || self.is_empty && !self.is_shared)
     }
 
-    /// Runs one process to its end. Children that it leaves behind live on until
+    /// Runs a command to completion. Processes that it leaves behind keep running until
     /// [`Self::end_job`].
     ///
-    /// Cancelling sends INT, and after a grace each TERM and KILL, and still waits for the end.
-    /// Whoever drops this future must drop the supervisor too.
+    /// Cancellation sends SIGINT, then SIGTERM and SIGKILL, each after a grace period, and still
+    /// waits for the exit. If this future is dropped, the supervisor must be dropped too.
     ///
     /// # Errors
     ///
-    /// [`SupervisorError::NotStarted`]: no such program, or it may not be executed.
-    /// Any other: the supervisor is of no more use, and what it ran is gone.
+    /// [`SupervisorError::NotStarted`] if the program is missing or not executable. After any other
+    /// error, the supervisor is unusable and its processes are gone.
     pub async fn run(
         &mut self,
         command: Command,
@@ -339,7 +347,7 @@ impl Supervisor {
                     continue;
                 }
                 () = sleep_until(silent_at) => {
-                    // Who is frozen has time left.
+                    // Time spent frozen does not count against the timeout.
                     let more = self.lease.frozen().saturating_sub(frozen);
                     if told || more.is_zero() {
                         return Err(io::Error::from(io::ErrorKind::TimedOut).into());
@@ -364,7 +372,8 @@ impl Supervisor {
                 Report::Last(_) => self.is_empty = true,
                 Report::Exited(_, exit) => {
                     output.flush();
-                    // Where others ran as well, the kernel may have killed one of theirs.
+                    // If other commands ran concurrently, an OOM kill may have hit one of those
+                    // instead.
                     let is_alone = was_alone && ear.is_alone();
                     let is_killed = is_alone || exit.signal == Some(9) || exit.code == Some(137);
                     let group = self.group.as_ref().filter(|_| is_killed);
@@ -386,22 +395,22 @@ impl Supervisor {
         }
     }
 
-    /// Kills what the job's processes left behind and forgets the lease. Returns what that
-    /// was.
+    /// Kills the job's remaining processes, clears the lease, and returns what was left running.
     ///
     /// # Errors
     ///
-    /// Those of a supervisor that is gone, or does not answer; then something may be left.
+    /// The supervisor has exited or does not respond. Some processes may then survive.
     pub async fn end_job(&mut self) -> Result<Leftovers, SupervisorError> {
         (self.view, self.seen) = (None, false);
         if !self.ran {
-            // Nothing is there to be killed, so no answer is worth a wait.
+            // There is nothing to kill, so do not wait for a response.
             self.lease.deadline(0).await?;
             return Ok(Leftovers::default());
         }
         let is_known = self.has_left_nothing();
         self.lease.send(if is_known { &Order::Leave } else { &Order::EndJob }).await?;
-        // It may have lasted for ever, and the next job's containers would be told so.
+        // Clear the deadline. It may be unlimited, and the next job's containers must not inherit
+        // it.
         self.lease.forget();
         let silent = |_| SupervisorError::from(io::Error::from(io::ErrorKind::TimedOut));
         let left = match is_known {
@@ -425,11 +434,11 @@ impl Supervisor {
         }
     }
 
-    /// Ends the supervisor and everything under it, and waits for that.
+    /// Stops the supervisor and all its processes, and waits for it to exit.
     ///
     /// # Errors
     ///
-    /// [`SupervisorError::Gone`]: its end cannot be waited for.
+    /// [`SupervisorError::Gone`] if waiting for the exit fails.
     pub async fn stop(mut self) -> Result<(), SupervisorError> {
         let orders = self.lease.orders.lock().await.take();
         let wait = Duration::from_millis(END_MS_MAX);

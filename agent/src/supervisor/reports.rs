@@ -1,4 +1,5 @@
-//! What a supervisor says, and who waits for it: several processes may run under it at once.
+//! Reads a supervisor's reports and routes each one to the caller that runs the command. Several
+//! commands may run concurrently.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,32 +15,34 @@ use super::Reports;
 use super::frames::{FrameBuffer, Line, OUTPUT_FRAME_BYTES_MAX, Report};
 use crate::process::SupervisorError;
 
-/// Reports that wait for whoever runs something; beyond them nobody hears more. Each has at most a
-/// frame of output.
+/// Maximum number of reports queued per command. A full queue blocks the reports of all commands.
+/// Each report holds at most one frame of output.
 const WAITING_MAX: usize = 16;
 
-/// Hears what is said of one line; the first of all, too.
+/// Receives the reports for one command ID. The first receiver also gets the reports about the
+/// whole job.
 #[derive(Debug)]
 pub(super) struct Ear {
     pub(super) line: Line,
     heard: Receiver<Report>,
     desk: Arc<Desk>,
-    /// Ends with the one who reads for all.
+    /// The task that reads the reports. Only the first receiver owns it.
     _reader: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
 struct Desk {
-    /// One for each process that runs, and one for what is said of all.
+    /// One channel per running command, and one for reports about the whole job.
     lines: Mutex<BTreeMap<Line, Sender<Report>>>,
-    /// No line is used twice: who gave up waiting may still be told something.
+    /// The next command ID. IDs are never reused, because reports may still arrive for an abandoned
+    /// command.
     next: AtomicU32,
-    /// Why nothing more is heard.
+    /// The error that ended the report stream.
     end: Mutex<Option<io::Error>>,
 }
 
 impl Ear {
-    /// Reads what a supervisor says from now on. This is the one who hears what is said of all.
+    /// Starts reading `reports`, and returns the receiver for reports about the whole job.
     pub(super) fn new(reports: Reports) -> Self {
         let desk = Arc::new(Desk::default());
         let (line, heard) = desk.take();
@@ -48,18 +51,18 @@ impl Ear {
         Self { line, heard, desk, _reader: reader }
     }
 
-    /// Hears of another line.
+    /// Returns a receiver with a new command ID.
     pub(super) fn another(&self) -> Self {
         let (line, heard) = self.desk.take();
         Self { line, heard, desk: Arc::clone(&self.desk), _reader: JoinSet::new() }
     }
 
-    /// Whether nobody else runs something.
+    /// Whether no other command is running.
     pub(super) fn is_alone(&self) -> bool {
         self.desk.lines.lock().keys().all(|line| [0, self.line].contains(line))
     }
 
-    /// The next report. May be cancelled: nothing is lost.
+    /// Returns the next report. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<Report, SupervisorError> {
         match self.heard.recv().await {
             Some(report) => Ok(report),
@@ -70,7 +73,7 @@ impl Ear {
         }
     }
 
-    /// Waits until nothing more can come.
+    /// Waits until the report stream has ended.
     pub(super) async fn end(&mut self) {
         while self.heard.recv().await.is_some() {}
     }
@@ -83,7 +86,8 @@ impl Drop for Ear {
 }
 
 impl Desk {
-    /// Waits until those who run something beside this line have taken all that they were told: it may mask what this one shows.
+    /// Waits until the other commands' receivers have consumed their queued reports. Their output
+    /// may register a mask that applies to this command's output.
     async fn others_have_heard(&self, line: Line) {
         let is_behind = |(of, to): &(&Line, &Sender<Report>)| {
             ![0, line].contains(of) && to.capacity() < WAITING_MAX
@@ -127,7 +131,7 @@ async fn read(mut reports: Reports, desk: Arc<Desk>) {
                 }
                 let to = desk.lines.lock().get(&report.line().unwrap_or(0)).cloned();
                 if let Some(to) = to {
-                    // Who does not listen any more wants nothing.
+                    // Drop the report if its receiver is gone.
                     let _ = to.send(report).await;
                 }
             }

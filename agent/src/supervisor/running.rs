@@ -5,7 +5,7 @@
 //! - SIGINT goes to the whole process group, as with Ctrl-C. GitHub's runner signals only the
 //!   step's process. Shells and some build tools, such as go-task 3.55.0, do not forward the
 //!   signal, so their children could not clean up.
-//! - A shell continues after a command that caught SIGINT, so `process.rs` adds a `trap` that ends
+//! - A shell continues after a command that caught SIGINT, so `script_file` adds a `trap` that ends
 //!   the step's script. Other scripts that the step's script starts have no such trap.
 //! - Concurrent steps share one supervisor, because separate supervisors would give them different
 //!   mounts and shared memory. The supervisor attributes a process to a step by the process's
@@ -24,42 +24,44 @@ use super::tree::{descendants, signal_all};
 use crate::clock::boottime_ms;
 use crate::process::{Exit, Stream};
 
-/// How long the streams of a process are read after its end, unless they are closed before,
-/// milliseconds: what it left in the background may still write a log or a file. As long as
-/// GitHub's runner waits.
+/// How long to keep reading a command's open streams after it exits, in milliseconds. Its
+/// background processes may still be writing output or files. GitHub's runner waits equally long.
 const STREAMS_WAIT_MS: u64 = 5_000;
 
-/// How often what was killed is killed again, milliseconds, until nothing is left: it may have
-/// forked meanwhile.
+/// Interval for repeating SIGKILL until the tree is empty, in milliseconds. A process may have
+/// forked in the meantime.
 const KILL_AGAIN_MS: u64 = 50;
 
 pub(super) struct Running {
     pub(super) line: Line,
     pid: Pid,
-    /// Of its streams, those that somebody can still write to.
+    /// The output pipes that are still open.
     pub(super) pipes: Vec<(Stream, PipeReader)>,
     pub(super) held: Held,
     pub(super) exit: Exit,
-    /// What earlier steps left running: it may serve later ones.
+    /// Processes that earlier steps left running. They are spared, because later steps may need
+    /// them.
     earlier: Vec<Pid>,
-    /// Another one ran at the same time.
+    /// Whether another command ran concurrently.
     beside: bool,
-    /// What was below it when it was told to end.
+    /// The command's descendants at the time when it was asked to stop.
     told: Vec<Pid>,
     timeout_at_ms: Option<u64>,
     stop: Option<Stop>,
-    /// It has ended; until then its streams are read, or what it started is waited for.
+    /// Set when the process exits. Until this time, the supervisor waits for its output and its
+    /// descendants.
     wait_until_ms: Option<u64>,
 }
 
-/// The next signal to whom was told to end.
+/// The next signal to send to a command that is being stopped, and when to send it.
 struct Stop {
     next: Signal,
     at_ms: u64,
 }
 
 impl Running {
-    /// `earlier`: everything below the supervisor before it was started.
+    /// Tracks a newly spawned command. `earlier` lists the supervisor's descendants from before the
+    /// spawn.
     pub(super) fn new(
         line: Line,
         (pid, pipes): (Pid, Vec<(Stream, PipeReader)>),
@@ -81,30 +83,31 @@ impl Running {
         }
     }
 
-    /// From now on another one runs as well.
+    /// Records that `other` runs concurrently with this command.
     pub(super) fn runs_beside(&mut self, other: &mut Self) {
         (self.beside, other.beside) = (true, true);
         self.earlier.push(other.pid);
     }
 
-    /// The process, unless it has ended.
+    /// Returns the process ID, or `None` if the process has exited.
     pub(super) fn pid(&self) -> Option<Pid> {
         self.wait_until_ms.is_none().then_some(self.pid)
     }
 
-    /// Its process has ended so.
+    /// Records the process's exit status.
     pub(super) fn ended(&mut self, status: WaitStatus) {
         (self.exit.code, self.exit.signal) = (status.exit_status(), status.terminating_signal());
         let now = boottime_ms();
         self.wait_until_ms = Some(now + STREAMS_WAIT_MS);
-        // Nobody is left who would wait for the rest to clean up.
+        // The interrupted process has exited, so send SIGTERM to its remaining descendants without
+        // further delay.
         if self.stop.as_ref().is_some_and(|stop| stop.next == Signal::SIGTERM) {
             self.signal(Signal::SIGTERM);
             self.stop = Some(Stop { next: Signal::SIGKILL, at_ms: now + TERM_GRACE_MS });
         }
     }
 
-    /// Whether nothing more is to be waited for.
+    /// Whether the command is complete, so that its exit can be reported.
     pub(super) fn is_over(&self, now: u64) -> bool {
         self.wait_until_ms.is_some_and(|until| {
             let gone = || self.stop.is_none() || self.tree().is_empty();
@@ -112,8 +115,9 @@ impl Running {
         })
     }
 
-    /// Tells it to end: INT, as Ctrl-C does, and after a grace each TERM and KILL to all that it
-    /// started. In a hurry without INT. Of what has ended, the streams are read no longer.
+    /// Starts stopping the command. It gets SIGINT, as with Ctrl-C, and its whole tree then gets
+    /// SIGTERM and SIGKILL, each after a grace period. `hurry` skips SIGINT. If the process has
+    /// already exited, the wait for its output ends.
     pub(super) fn stop(&mut self, hurry: bool) {
         let now = boottime_ms();
         if self.beside && self.stop.is_none() {
@@ -122,7 +126,8 @@ impl Running {
         match &self.stop {
             None if self.wait_until_ms.is_some() => self.wait_until_ms = Some(now),
             None if !hurry => {
-                // To its group, which a sandbox keeps: the command in it is not our child.
+                // Signal the process group. A sandboxed command stays in that group, but is not a
+                // direct child.
                 let _ = killpg(self.pid, Signal::SIGINT);
                 let at_ms = now + INTERRUPT_GRACE_MS;
                 self.stop = Some(Stop { next: Signal::SIGTERM, at_ms });
@@ -135,7 +140,7 @@ impl Running {
         }
     }
 
-    /// Does what is due.
+    /// Applies the timeout, and sends the next stop signal if it is due.
     pub(super) fn keep_time(&mut self, now: u64, hurry: bool) {
         if self.pid().is_some()
             && self.stop.is_none()
@@ -153,14 +158,14 @@ impl Running {
         }
     }
 
-    /// When [`Self::keep_time`] or [`Self::is_over`] has to be asked next.
+    /// Returns when [`Self::run_timers`] or [`Self::is_over`] must be called next.
     pub(super) fn next_wake_ms(&self) -> Option<u64> {
         let timeout_at_ms = self.timeout_at_ms.filter(|_| self.pid().is_some());
         let next = self.stop.as_ref().map_or(timeout_at_ms, |stop| Some(stop.at_ms));
         next.into_iter().chain(self.wait_until_ms).min()
     }
 
-    /// It was frozen for so long.
+    /// Postpones all timers by `ms`, the time for which the command was frozen.
     pub(super) fn lost(&mut self, ms: u64) {
         let stop_at_ms = self.stop.as_mut().map(|stop| &mut stop.at_ms);
         let times = self.timeout_at_ms.iter_mut().chain(&mut self.wait_until_ms).chain(stop_at_ms);
@@ -171,7 +176,7 @@ impl Running {
         signal_all(&self.tree(), signal);
     }
 
-    /// The process and all that it started, also what has another parent by now.
+    /// Returns the process and all its descendants, including those that have been reparented.
     fn tree(&self) -> Vec<Pid> {
         let mut tree = descendants(Pid::this());
         for &pid in &self.earlier {
@@ -179,7 +184,8 @@ impl Running {
             tree.retain(|other| *other != pid && !kept.contains(other));
         }
         if self.beside {
-            // Whose child a process was that lost its parent, only its group tells.
+            // With concurrent commands, only the process group shows which command an orphan
+            // belongs to.
             let own = descendants(self.pid);
             let is_own = |pid: &Pid| {
                 own.contains(pid) || self.told.contains(pid) || getpgid(Some(*pid)) == Ok(self.pid)

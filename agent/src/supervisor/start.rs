@@ -1,4 +1,4 @@
-//! How a supervisor begins: what its process is, and what it joins.
+//! Configures the supervisor process at startup: its cgroups, limits, session and signal handling.
 
 use std::fs::{self, File};
 use std::io;
@@ -21,34 +21,36 @@ use super::system::{allow_open_files, limit};
 
 pub(super) const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
 
-/// Of all steps, as on GitHub's machines, whatever the agent was started with.
+/// The umask of all steps. It matches GitHub's runners, regardless of the agent's own umask.
 const UMASK: u32 = 0o022;
 
-/// Signals that whoever started the agent may have told it to ignore: all, the real-time ones
-/// included, but for two that the C library keeps to itself.
+/// The signals whose handling may have been inherited from the agent's parent. These are all
+/// signals, including real-time ones, except the two that the C library reserves.
 const INHERITED: [RangeInclusive<i32>; 2] = [1..=31, 34..=64];
 
-/// More than `/proc` says of a process's state, or of its limits; bytes.
+/// Buffer size for reading `/proc/self/stat` and `/proc/self/limits`, in bytes.
 const TOLD_BYTES_MAX: usize = 4 << 10;
 
-/// What the agent wants of a supervisor from the beginning.
+/// The supervisor's command-line options.
 #[derive(Debug, Default)]
 pub(super) struct Options {
-    /// Nothing that it starts may gain privileges.
+    /// Whether child processes are prevented from gaining privileges.
     pub(super) restrict: bool,
-    /// `cgroup.procs` of the groups that it joins.
+    /// The `cgroup.procs` files of the cgroups to join.
     pub(super) groups: Vec<PathBuf>,
-    /// Most processes of the user that its processes run as.
+    /// The process limit of the job's user.
     pub(super) processes: Option<u64>,
-    /// The user that nobody but its processes runs as.
+    /// The UID dedicated to this supervisor's jobs.
     pub(super) user: Option<u32>,
 }
 
-/// What every process gets from its supervisor, and a job of the same user can change there, as by
-/// `prlimit --pid $PPID`, `renice`, `chrt` or `taskset`. What `ionice` does is not seen.
+/// Detects changes to the settings that every child inherits from the supervisor.
+///
+/// A job that runs as the same user can change them, for example with `prlimit --pid $PPID`,
+/// `renice`, `chrt` or `taskset`. Changes by `ionice` are not detected.
 #[derive(Debug)]
 pub(super) struct Inherited {
-    /// They stay open, for they are read behind each step.
+    /// The `/proc` files, kept open because they are read after every step.
     files: [Option<File>; 2],
     at_first: Settings,
 }
@@ -66,7 +68,7 @@ impl Inherited {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Settings {
-    /// Of `/proc/self/stat`: nice, real-time priority and policy.
+    /// The nice value, real-time priority and scheduling policy from `/proc/self/stat`.
     scheduling: Vec<String>,
     processors: Option<CpuSet>,
     limits: String,
@@ -79,7 +81,7 @@ impl Settings {
             let length = file.as_ref().and_then(|it| it.read_at(&mut bytes, 0).ok()).unwrap_or(0);
             String::from_utf8_lossy(&bytes[..length]).into_owned()
         });
-        // Behind its name, which is the second field of proc_pid_stat(5).
+        // Start after the process name, which is field 2 in proc_pid_stat(5).
         let fields = (3..).zip(stat.rsplit(") ").next().unwrap_or_default().split(' '));
         let scheduling = fields.filter(|(number, _)| [19, 40, 41].contains(number));
         Self {
@@ -90,8 +92,8 @@ impl Settings {
     }
 }
 
-/// Makes this process a supervisor. Returns what is readable once a child has ended, and its own
-/// inclination to be killed for want of memory, where it shares that with jobs.
+/// Sets this process up as a supervisor. Returns a socket that becomes readable when a child exits,
+/// and the process's `oom_score_adj` if it shares a cgroup with its jobs.
 pub(super) fn settle(options: &Options) -> io::Result<(UnixStream, Option<String>)> {
     for path in &options.groups {
         fs::write(path, "0").map_err(|error| {
@@ -104,24 +106,25 @@ pub(super) fn settle(options: &Options) -> io::Result<(UnixStream, Option<String
     if options.processes.is_some() {
         limit()?;
     }
-    // It may be refused where the machine's bound for all was lowered since.
+    // This can fail if the system-wide limit has been lowered since the agent started.
     let _ = allow_open_files();
     umask(Mode::from_bits_truncate(UMASK));
-    // Whoever started the agent may have asked for another machine's name, or fixed addresses.
+    // Reset the personality, because the agent may have inherited a fake architecture or disabled
+    // address randomization.
     let _ = personality::set(Persona::empty());
     let shares = !options.groups.is_empty();
     let oom_score = shares.then(|| fs::read_to_string(OOM_SCORE_FILE).ok()).flatten();
-    // A session of its own: the terminal's signals are for the agent, and steps
-    // have no terminal to read from.
+    // Start a new session, so that terminal signals reach only the agent and steps cannot read from
+    // the terminal.
     let _ = nix::unistd::setsid();
     prctl::set_child_subreaper(true)?;
     if options.restrict {
         prctl::set_no_new_privs()?;
-        // A kernel without filters has hardly keyrings either.
+        // Ignore errors: a kernel without seccomp is unlikely to have keyrings.
         let _ = crate::keyrings::refuse();
     }
-    // Caught and not ignored: what is ignored (or blocked) stays so in the
-    // processes started here. Whoever wants the supervisor to end closes its pipe.
+    // Catch signals instead of ignoring them, because children inherit ignored and blocked signals.
+    // The supervisor is stopped by closing its pipe.
     let caught = Arc::new(AtomicBool::new(false));
     let inherited = INHERITED.into_iter().flatten();
     for signal in inherited.filter(|one| *one != SIGCHLD && !FORBIDDEN.contains(one)) {

@@ -14,25 +14,27 @@ use super::frames::{Line, Report};
 use super::system::{Piece, read_some};
 use crate::process::{OUTPUT_READS_MAX, Stream};
 
-/// What both streams had.
+/// The output read from both streams in one round.
 pub(super) struct Said {
-    /// stdout's first: what it masks is known then, and a reason on stderr stands last.
+    /// The chunks, with stdout first. Its masks are then known before stderr is shown, and an error
+    /// message comes last.
     pieces: Vec<(Stream, Vec<u8>)>,
-    /// One of them paused. Else nothing of it may be shown before more is read.
+    /// True if one of the streams was drained. Otherwise the output must not be shown until more
+    /// has been read.
     is_whole: bool,
 }
 
-/// What has to be read before that is shown which a process has said.
+/// What must still be read before a command's output may be flushed to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Held {
     Nothing,
     ForItself,
-    /// They have been read when it has its next turn.
+    /// The other commands' output, which has been read by this command's next turn.
     ForOthers,
 }
 
 impl Held {
-    /// What the agent is told in a process's turn.
+    /// Returns the reports for one round of reading a command's output, and updates the state.
     pub(super) fn turn(&mut self, line: Line, said: Said, is_alone: bool) -> Vec<Report> {
         let mut reports = Vec::from_iter((*self == Self::ForOthers).then_some(Report::Flush(line)));
         let is_due = *self == Self::ForItself || !said.pieces.is_empty();
@@ -48,7 +50,7 @@ impl Held {
     }
 }
 
-/// Pipes that have ended go.
+/// Reads from both streams, and removes closed pipes.
 pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>, bytes: &mut [u8]) -> Said {
     in_turns(|stream| {
         let at = pipes.iter().position(|it| it.0 == stream)?;
@@ -61,7 +63,8 @@ pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>, bytes: &mut [u8])
     })
 }
 
-/// Where neither ever pauses, the last read is of stdout: commands are written there.
+/// Reads the streams alternately. If neither is drained, the last read is from stdout, where
+/// workflow commands are written.
 fn in_turns(mut read: impl FnMut(Stream) -> Option<Vec<u8>>) -> Said {
     let mut pieces = Vec::from_iter(read(Stream::Out).map(|it| (Stream::Out, it)));
     let (first, more) = (pieces.len(), 2 * (OUTPUT_READS_MAX - 1));
@@ -107,7 +110,7 @@ mod tests {
         }
     }
 
-    /// `reads`: what stdout and stderr have in turns.
+    /// Checks the order of the output. `reads` lists the data of stdout and stderr, alternately.
     fn check(reads: &[&str], want: &str) {
         let mut reads = reads.iter().zip([Stream::Out, Stream::Err].into_iter().cycle());
         let said = in_turns(|asked| {

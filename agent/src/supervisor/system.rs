@@ -1,4 +1,5 @@
-//! What the supervisor asks of the kernel: pipes, processes, and their ends.
+//! The supervisor's system calls for spawning and reaping processes, reading pipes and setting
+//! resource limits.
 
 use std::fs::File;
 use std::io::{self, PipeReader, Read};
@@ -16,17 +17,18 @@ use rustix::process::{WaitOptions, WaitStatus, wait};
 use super::groups;
 use crate::process::{Command, PATH_WHEN_UNSET, Stream, beyond_path, no_input};
 
-/// How many files a process may have open, at most: programs that close them all take
-/// time for each.
+/// Upper bound on the open file limit. Some programs close every possible descriptor, which is slow
+/// with a high limit.
 const OPEN_FILES_MAX: u64 = 1 << 20;
 
-/// So many at least, if the machine allows it, as on GitHub's: a desktop's shells begin with 1,024.
+/// Lower bound on the open file limit, if the machine allows it. This matches GitHub's runners;
+/// desktop shells start with 1,024.
 const OPEN_FILES_MIN: u64 = 1 << 16;
 
-/// How much is read of a script that does not start, bytes.
+/// Number of bytes read from a script that fails to start, to find its `#!` line.
 const FIRST_LINE_MAX: u64 = 256;
 
-/// By what runs, not by its path: that may be another version by now.
+/// The running binary. Its path on disk may hold a different version after an upgrade.
 const THIS_PROGRAM: &str = "/proc/self/exe";
 
 pub(super) enum Piece {
@@ -45,8 +47,10 @@ pub(super) fn read_some(pipe: &mut PipeReader, bytes: &mut [u8]) -> Piece {
     }
 }
 
-/// `processes`: most that the user may have whom the command runs as, if that is not the
-/// agent's own. (A sandbox makes its processes another user's, which all jobs share.)
+/// Spawns `command`, and returns its process ID and output pipes.
+///
+/// The limit `processes` applies only if the command runs as a dedicated user. A sandbox runs its
+/// processes as another user that all jobs share.
 pub(super) fn spawn(
     command: &Command,
     processes: Option<u64>,
@@ -65,13 +69,13 @@ pub(super) fn spawn(
     set_nonblocking(err.as_fd())?;
     let input = no_input()?;
     if let Some((uid, gid)) = command.user {
-        // Or it could write there, and not open `/dev/stderr`.
+        // Give the pipes to the user, who could otherwise write to them but not open `/dev/stderr`.
         for pipe in [input.as_fd(), out_writer.as_fd(), err_writer.as_fd()] {
             fchown(pipe, Some(uid), Some(gid))?;
         }
     }
-    // Looked up here: given a path, the standard library starts it with posix_spawn,
-    // which does not copy this process's page tables.
+    // Resolve the program here. Given a full path, the standard library uses `posix_spawn`, which
+    // does not copy this process's page tables.
     let program = if command.outside { THIS_PROGRAM.into() } else { look_up(program, command)? };
     let missed = program.clone();
     let joins = command.user.filter(|_| !command.groups.is_empty());
@@ -102,20 +106,21 @@ pub(super) fn spawn(
     if let Some((uid, gid)) = command.user.filter(|_| joins.is_none()) {
         process.uid(uid).gid(gid);
     }
-    // Reaped by `reap_one` with everything else, so the handle is not needed.
+    // `reap_one` reaps all children, so the `Child` handle is not needed.
     let child = match processes.filter(|_| command.user.is_some()) {
         Some(max) => with_processes(max, || process.spawn()),
         None => process.spawn(),
     };
     let child = child.map_err(|error| match command.user {
         None => explained(error, &missed, &command.cwd),
-        // Who looks for somebody else may see more, and be made to wait.
+        // Do not inspect the file for another user. The supervisor can read more than that user,
+        // and the job could make the read block.
         Some(_) => error,
     })?;
     Ok((Pid::from_raw(child.id() as i32), vec![(Stream::Out, out), (Stream::Err, err)]))
 }
 
-/// What the system says where a program does not start, and what it leaves out.
+/// Adds the likely cause to a "not found" error from starting a program.
 fn explained(error: io::Error, program: &Path, cwd: &Path) -> io::Error {
     if error.kind() != io::ErrorKind::NotFound {
         return error;
@@ -133,7 +138,7 @@ fn explained(error: io::Error, program: &Path, cwd: &Path) -> io::Error {
             format!("file not found in `{}`", cwd.display())
         }
         (Err(_), _) => return error,
-        // With what nobody sees, such as the end of a line from Windows.
+        // Use debug formatting to reveal invisible characters, such as a Windows line ending.
         (Ok(_), Some(named)) => {
             let named = String::from_utf8_lossy(named.trim_ascii_start());
             format!("interpreter {named:?} from the `#!` line not found")
@@ -143,7 +148,7 @@ fn explained(error: io::Error, program: &Path, cwd: &Path) -> io::Error {
     io::Error::new(error.kind(), why)
 }
 
-/// Where the program is, by PATH of its own environment.
+/// Finds the program in the `PATH` of the command's environment.
 fn look_up(program: &str, command: &Command) -> io::Result<PathBuf> {
     if program.contains('/') {
         return Ok(PathBuf::from(program));
@@ -157,10 +162,11 @@ fn look_up(program: &str, command: &Command) -> io::Result<PathBuf> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "program not found on PATH"))
 }
 
-/// A child that has ended, and how.
+/// The ID and exit status of a child that has exited.
 pub(super) type Reaped = (Pid, WaitStatus);
 
-/// Not by nix, which takes the child and forgets it where a real-time signal has ended that.
+/// Reaps one exited child, if there is one. This uses rustix, because nix reaps a child killed by a
+/// real-time signal but loses its status.
 pub(super) fn reap_one() -> Option<Reaped> {
     let (pid, status) = wait(WaitOptions::NOHANG).ok()??;
     Some((Pid::from_raw(pid.as_raw_pid()), status))
@@ -172,14 +178,14 @@ pub(super) fn set_nonblocking(fd: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// For this process and all that it starts.
+/// Raises the soft limit on open files for this process and its children.
 pub(super) fn allow_open_files() -> io::Result<()> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     Ok(setrlimit(Resource::RLIMIT_NOFILE, soft.max(hard.min(OPEN_FILES_MIN)), hard)?)
 }
 
-/// Bounds this process and all that it starts. The host's own limits may be lower: then
-/// they stay.
+/// Disables core dumps and caps open files for this process and its children. Lower existing limits
+/// are kept.
 pub(super) fn limit() -> io::Result<()> {
     for (resource, max) in [(Resource::RLIMIT_CORE, 0), (Resource::RLIMIT_NOFILE, OPEN_FILES_MAX)] {
         let (soft, hard) = getrlimit(resource)?;
@@ -188,13 +194,13 @@ pub(super) fn limit() -> io::Result<()> {
     Ok(())
 }
 
-/// Starts something under a bound that this process does not keep.
+/// Runs `start` with a temporarily lowered process limit, so that only the child keeps the limit.
 fn with_processes<T>(max: u64, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NPROC)?;
     setrlimit(Resource::RLIMIT_NPROC, soft.min(max), hard.min(max))?;
     let started = start();
-    // Root may raise it again, and nobody else can have started another user's process. Where
-    // even root may not, cached steps are under it as well.
+    // Only root can start another user's process, and root can normally raise the limit again. If
+    // that fails, the limit also applies to cached steps.
     let _ = setrlimit(Resource::RLIMIT_NPROC, soft, hard);
     started
 }

@@ -12,14 +12,14 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
-/// Most passes over the tree in which it is stopped: processes that fork while
-/// they are being stopped are found in the next pass.
+/// Maximum number of passes when stopping a tree. Each pass catches the processes forked during the
+/// previous pass.
 const STOP_PASSES_MAX: usize = 100;
 
-/// All processes below `root`, in no order. What starts or ends meanwhile may be
-/// missing or in it: callers that must be sure repeat until nothing changes.
+/// Returns all descendants of `root`, in no particular order. The result is not atomic, so callers
+/// that need certainty repeat the call until nothing changes.
 pub(crate) fn descendants(root: Pid) -> Vec<Pid> {
-    // Asked before each step and after each job, when there mostly are none.
+    // Fast path. This runs before each step and after each job, when there are usually no children.
     if root == Pid::this() && has_no_child() {
         return Vec::new();
     }
@@ -36,29 +36,29 @@ pub(crate) fn descendants(root: Pid) -> Vec<Pid> {
     found
 }
 
-/// Whether nothing is below this process.
+/// Whether this process has no children.
 pub(super) fn has_no_child() -> bool {
     let any =
         WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
     waitid(Id::All, any) == Err(Errno::ECHILD)
 }
 
-/// Whether it runs no more, though its parent may not have asked for its end yet.
+/// Whether the process has exited, even if it is still a zombie.
 pub(crate) fn has_ended(pid: Pid) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { return true };
     stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']))
 }
 
-/// Sends `signal` to all; those that have ended meanwhile are no error.
+/// Sends `signal` to all `pids`, ignoring errors.
 pub(crate) fn signal_all(pids: &[Pid], signal: Signal) {
     for &pid in pids {
-        // ESRCH: it has ended. EPERM: it switched to a user that this one may not
-        // signal, which needs a set-uid program; the kill at the end reports it.
+        // ESRCH means that the process has exited. EPERM means that a set-uid binary changed its
+        // user; the final kill reports such processes.
         let _ = kill(pid, signal);
     }
 }
 
-/// Stops everything below `root`, until a pass finds nothing new.
+/// Sends SIGSTOP to all descendants of `root`, repeating until a pass finds no new process.
 pub(crate) fn stop_all(root: Pid) {
     let mut stopped: Vec<Pid> = Vec::new();
     for _ in 0..STOP_PASSES_MAX {
@@ -73,7 +73,7 @@ pub(crate) fn stop_all(root: Pid) {
 }
 
 fn children(parent: Pid) -> Vec<Pid> {
-    // Children belong to the thread that started them.
+    // The kernel lists children per thread.
     let Ok(threads) = fs::read_dir(format!("/proc/{parent}/task")) else {
         return Vec::new();
     };
@@ -93,7 +93,8 @@ fn children(parent: Pid) -> Vec<Pid> {
     found
 }
 
-/// The same from every process's own word on its parent: slower, but works everywhere.
+/// Finds the children by reading every process's parent ID. This is slower, but works on every
+/// kernel.
 fn children_by_scan(parent: Pid) -> Vec<Pid> {
     let Ok(processes) = fs::read_dir("/proc") else {
         return Vec::new();
@@ -107,7 +108,7 @@ fn children_by_scan(parent: Pid) -> Vec<Pid> {
 
 fn parent_of(pid: Pid) -> Option<Pid> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // `PID (NAME) STATE PARENT …`, where NAME may hold anything, brackets too.
+    // The format is `PID (NAME) STATE PARENT …`, where `NAME` may contain parentheses.
     let after_name = &stat[stat.rfind(')')? + 1..];
     parse_pid(after_name.split_ascii_whitespace().nth(1)?)
 }

@@ -1,5 +1,5 @@
-//! Takes one commit of a repository by the `git` program. Nothing of the repository runs: its
-//! files are written, and neither hooks nor configuration come with a fetch.
+//! Fetches one commit of a repository by running `git`. No code from the repository runs, because a
+//! fetch transfers neither hooks nor configuration.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -15,16 +15,18 @@ use steading_pipeline::LOCK_FILE;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 
-/// Longest time of one run of git, seconds.
+/// Timeout for one Git command, in seconds.
 const GIT_S_MAX: u64 = 300;
-/// Likewise where it only asks what a name stands for: a job holds its slot meanwhile, and says nothing.
+/// Timeout in seconds for resolving a ref. It is shorter because the job occupies a slot without
+/// producing output in the meantime.
 const ASKING_S_MAX: u64 = 60;
 
-/// Most bytes that are kept of what a repository says of its references, and of what went wrong.
+/// Maximum number of bytes kept from Git's stdout. `ERRORS_BYTES_MAX` is the same for stderr.
 const REFERENCES_BYTES_MAX: u64 = 1 << 20;
 const ERRORS_BYTES_MAX: u64 = 64 << 10;
 
-/// Files are as they lie in the repository, whatever a person's own settings are; and nothing tidies up behind a fetch.
+/// Git settings that write files exactly as committed, regardless of the user's configuration, and
+/// that disable maintenance after a fetch.
 const SETTINGS: [&str; 5] = [
     "core.autocrlf=false",
     "core.hooksPath=/dev/null",
@@ -33,7 +35,7 @@ const SETTINGS: [&str; 5] = [
     "maintenance.auto=false",
 ];
 
-/// What git says where another try gives the same, in its own words.
+/// Fragments of Git error messages that indicate a permanent failure.
 const SETTLED: [&str; 12] = [
     "unadvertised object",
     "error: 410",
@@ -49,7 +51,7 @@ const SETTLED: [&str; 12] = [
     "does not appear to be a git repository",
 ];
 
-/// Likewise until somebody gives another token.
+/// Fragments of Git error messages that indicate missing or rejected credentials.
 const REFUSED: [&str; 7] = [
     "host key verification failed",
     "authentication failed",
@@ -60,31 +62,32 @@ const REFUSED: [&str; 7] = [
     "error: 403",
 ];
 
-/// Why a commit was not had.
+/// An error in fetching from a Git repository.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GitError {
-    /// Another try gives the same.
+    /// A permanent failure that a retry would not fix.
     #[error("{0}")]
     Settled(String),
-    /// A permanent failure like `Settled`, except that another `--actions` source would not help. A
-    /// missing tag is an example.
+    /// A permanent failure that another `--actions` source would not fix either, such as a missing
+    /// tag.
     #[error("{0}")]
     Unusable(String),
     #[error("{0}")]
     Passing(String),
 }
 
-/// Where a repository is. What its URL says of who asks is not shown: neither in messages, which
-/// jobs see, nor on command lines, which the machine's other users see.
+/// The location of a repository. Credentials are split off the URL, so that they appear neither in
+/// messages, which jobs see, nor on command lines, which other users of the host see.
 #[derive(Clone)]
 pub(super) struct Remote {
     url: String,
-    /// `SCHEME://HOST`, with a name and password for it and no other server.
+    /// The server as `SCHEME://HOST`, with the user name and password that apply only to that
+    /// server.
     credentials: Option<(String, [String; 2])>,
 }
 
-/// Says them to git, which asks when the server does, wherever it was sent meanwhile. Nothing of it
-/// stands on a command line.
+/// A Git credential helper that reads the credentials from the environment, which keeps them off
+/// the command line. Git calls it when the server requests authentication.
 const HELPER: &str = r#"!f() { test "$1" = get && printf 'username=%s\npassword=%s\n' "$STEADING_GIT_USER" "$STEADING_GIT_PASSWORD"; }; f"#;
 
 impl Remote {
@@ -109,12 +112,12 @@ impl fmt::Display for Remote {
     }
 }
 
-/// Undoes a URL's `%2F`.
+/// Decodes percent escapes such as `%2F`.
 fn unescaped(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-/// The commit that a tag or else a branch of the repository stands for now.
+/// Resolves `reference` to a commit on the remote, preferring a tag over a branch.
 pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String, GitError> {
     let (tag, branch) = (format!("refs/tags/{reference}"), format!("refs/heads/{reference}"));
     let (peeled, releases) = (format!("{tag}^{{}}"), format!("{tag}.*"));
@@ -144,8 +147,8 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
     })
 }
 
-/// Writes the files of a commit into `files`, an empty folder. `scratch` is another one. Whether they depend on the
-/// repository's tags as well.
+/// Fetches a commit and writes its files to `files`. Both `files` and `scratch` must be empty
+/// directories. Returns true if the files also depend on the repository's tags.
 pub(super) async fn take(
     place: &Remote,
     commit: &str,
@@ -165,12 +168,12 @@ pub(super) async fn take(
     Ok(false)
 }
 
-/// Fetches all history and tags, and lets only the plain ones stand: who can push a tag must not thereby write code into an
-/// action that is pinned.
+/// Fetches the full history and all tags, and then drops tags with unsafe names. Otherwise anyone
+/// who can push a tag could inject code into a pinned action through `export-subst`.
 async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Result<(), GitError> {
     let all = ["fetch", "--quiet", "--tags", "--depth=2147483647", "--", &place.url, commit];
     git(Some(scratch), Some(place), &all).await?;
-    // An annotated one has a second name within.
+    // An annotated tag also stores a name inside the tag object, so check both names.
     let list = ["for-each-ref", "--format=%(objectname) %(refname) %(tag)", "refs/tags"];
     let plain = plain_among(&git(Some(scratch), None, &list).await?);
     let scratch = scratch.to_owned();
@@ -183,14 +186,15 @@ async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Resul
         .map_err(|error| GitError::Passing(format!("cannot filter the repository's tags: {error}")))
 }
 
-/// As lines of `packed-refs`: the tags whose names may be written into a program, and mean nothing else to git.
+/// Returns, in `packed-refs` format, the tags whose names are safe to substitute into source code
+/// and have no special meaning to Git.
 fn plain_among(tags: &str) -> String {
     let is_plain = |name: &str| {
         name.bytes().all(|it| it.is_ascii_alphanumeric() || b"._/+-@".contains(&it))
             && !name.contains("..")
             && !name.eq_ignore_ascii_case("refs/tags/HEAD")
     };
-    // The last line may have been cut.
+    // Skip a last line that was truncated.
     let lines = tags.split_inclusive('\n').filter_map(|line| {
         let (object, names) = line.strip_suffix('\n')?.split_once(' ')?;
         let (name, within) = names.split_once(' ')?;
@@ -199,8 +203,9 @@ fn plain_among(tags: &str) -> String {
     lines.collect()
 }
 
-/// The same as a forge's archive has them, which GitHub's runner takes: `psf/black` reads its release from what `git describe`
-/// has written into one.
+/// Writes the files with `git archive`, so that they match the forge archive that GitHub's runner
+/// downloads. For example, `psf/black` reads its version from the `git describe` output substituted
+/// into a file.
 async fn export(commit: &str, scratch: &Path, files: &Path) -> Result<(), GitError> {
     let (archive, files) = (scratch.join("files.tar"), files.to_owned());
     let output = format!("--output={}", archive.display());
@@ -212,7 +217,8 @@ async fn export(commit: &str, scratch: &Path, files: &Path) -> Result<(), GitErr
     })
 }
 
-/// The text of a file as it is in a commit. `scratch` is an empty folder. A lock file that is not there is empty.
+/// Fetches a commit and returns the contents of one of its files. `scratch` must be an empty
+/// directory. A missing lock file is returned as an empty string.
 pub(super) async fn text_of(
     place: &Remote,
     commit: &str,
@@ -236,7 +242,7 @@ async fn text(commit: &str, scratch: &Path, file: &str) -> Result<String, GitErr
     git(Some(scratch), None, &["cat-file", "blob", &format!("{commit}:{file}")]).await
 }
 
-/// Makes `scratch` a repository that has this one commit.
+/// Initializes `scratch` as a bare repository and fetches only `commit` into it.
 async fn fetch(place: &Remote, commit: &str, scratch: &Path) -> Result<(), GitError> {
     git(Some(scratch), None, &["init", "--quiet", "--bare", "--template="]).await?;
     let fetch = ["fetch", "--quiet", "--no-tags", "--depth=1", "--", &place.url, commit];
@@ -265,13 +271,15 @@ async fn git(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
-    // An archive may ask gpg of a signature, whatever `gpg.program` says (2.39): not with anybody's keys and settings.
+    // `git archive` may run gpg to check a signature, regardless of `gpg.program` (Git 2.39). Keep
+    // it away from the user's keys and settings.
     command.envs(remote.is_none().then_some(("GNUPGHOME", "/dev/null")));
     if let Some((server, [user, password])) = remote.and_then(|one| one.credentials.as_ref()) {
         let count = std::env::var("GIT_CONFIG_COUNT").ok().and_then(|count| count.parse().ok());
         let at = count.unwrap_or(0_usize);
         command.env("GIT_CONFIG_COUNT", (at + 2).to_string());
-        // An empty one first: a person's own helpers neither answer for it nor keep it.
+        // The empty value resets the list of helpers, so that the user's own helpers neither supply
+        // nor store these credentials.
         for (at, helper) in [(at, ""), (at + 1, HELPER)] {
             command.env(format!("GIT_CONFIG_KEY_{at}"), format!("credential.{server}.helper"));
             command.env(format!("GIT_CONFIG_VALUE_{at}"), helper);
@@ -290,7 +298,7 @@ async fn git(
         let (out, errors) =
             tokio::join!(beginning(out, REFERENCES_BYTES_MAX), beginning(errors, ERRORS_BYTES_MAX));
         let status = child.wait().await?;
-        // Its number may soon be another one's.
+        // Git has exited and its process group ID may be reused, so do not kill the group.
         group.0 = None;
         Ok((status, out?, errors?))
     };
@@ -314,7 +322,8 @@ async fn git(
     })
 }
 
-/// What git has said, without its general advice: of an attempt's message only the beginning is kept.
+/// Formats Git's error with the cause first and without generic advice, because a job attempt's
+/// message may be truncated.
 fn cause_first(lines: &[&str]) -> String {
     let is_advice = |line: &&str| line.starts_with("fatal: Could not read from remote repository");
     let causes = lines.iter().position(is_advice).filter(|at| *at > 0).unwrap_or(lines.len());
@@ -328,12 +337,12 @@ fn cause_first(lines: &[&str]) -> String {
     Vec::from_iter(told).join("; ")
 }
 
-/// Whether another try gives the same, with whatever token, by what git said.
+/// Whether Git's error output indicates a failure that would recur with any credentials.
 pub(crate) fn is_settled(said: &str) -> bool {
     says(said, &SETTLED)
 }
 
-/// Likewise with this one.
+/// Whether Git's error output indicates a failure that would recur with the same credentials.
 pub(crate) fn stays(said: &str) -> bool {
     is_settled(said) || says(said, &REFUSED)
 }
@@ -343,19 +352,19 @@ fn says(said: &str, any: &[&str]) -> bool {
     any.iter().any(|words| lower.contains(words))
 }
 
-/// Git and the programs that it starts, which end with this.
+/// Kills Git's process group when dropped.
 struct Group(Option<u32>);
 
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // They may have ended meanwhile.
+            // The processes may already have exited.
             let _ = killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL);
         }
     }
 }
 
-/// What a stream says, to its end; the first bytes of it are kept.
+/// Reads a stream to its end and returns the first `bytes_max` bytes.
 async fn beginning(
     stream: Option<impl AsyncRead + Unpin>,
     bytes_max: u64,

@@ -1,14 +1,14 @@
-//! Third-party actions: locating them, fetching their files, and finding the node that runs them.
+//! Fetches third-party actions, and finds the Node.js binary that runs them.
 //!
 //! # Design
 //!
-//! - The agent fetches one commit into a scratch repository with the `git` program. The files
-//!   become a tree in the CAS, and each job gets a copy.
-//! - The coordinator never runs Git. It only records the commit that the run's first job resolved
-//!   (`coordinator/src/pins.rs`), so all jobs and attempts use that commit even if the tag moves.
+//! - The agent fetches one commit into a scratch repository with `git`. The files become a tree in
+//!   the CAS, and each job gets a copy.
+//! - The coordinator never runs Git. It only records the commit that the run's first job resolved,
+//!   so all jobs and attempts use that commit even if the tag moves.
 //! - If an action's server is unreachable, `stead run` warns and uses the commit that the tag last
-//!   resolved to. An agent of a farm has no such fallback, because its warnings go unread and the
-//!   tag may have moved for a good reason.
+//!   resolved to. A farm agent has no such fallback, because its warnings go unread and the tag may
+//!   have moved for a good reason.
 
 mod git;
 mod node;
@@ -41,36 +41,41 @@ pub use sources::ActionSource;
 pub(crate) use tools::Where;
 pub use workflow::{Commits, fetch_workflow};
 
-/// How often a repository is asked that does not answer.
+/// Number of attempts for a Git operation that fails with a transient error.
 const TRIES: usize = 3;
 
-/// What a patient agent adds to each pause between these. A job's six attempts then outlast half a minute without a forge.
+/// Extra delay between attempts on a farm agent. With it, a job's six attempts survive a forge
+/// outage of half a minute.
 const PATIENCE: Duration = Duration::from_millis(2_500);
 
-/// How long a person waits to hear whether a tag or a branch has moved.
+/// How long a local run waits to resolve a tag or branch before using the last known commit.
 const KNOWN_WAIT: Duration = Duration::from_secs(10);
 
-/// Commits whose trees are remembered. Beyond, all are forgotten.
+/// Maximum number of files in the on-disk lookup cache. The whole cache is cleared when it exceeds
+/// this.
 const KNOWN_MAX: usize = 1_000;
 
-/// Most repositories that are fetched at a time.
+/// Maximum number of repositories fetched concurrently.
 const FETCHES_MAX: usize = 16;
 
-/// What is told of an agent's actions, see [`crate::Config`].
+/// An agent's settings for third-party actions. See [`crate::Config`].
 #[derive(Clone, Debug, Default)]
 pub struct ActionSettings {
-    /// In order. An action that no source matches does not run here.
+    /// Action sources, in order of precedence. An action that matches no source cannot run on this
+    /// agent.
     pub sources: Vec<ActionSource>,
-    /// What runs actions in JavaScript; none: the first on PATH that is new enough.
+    /// The Node.js binary for JavaScript actions. If `None`, the first sufficiently new one on PATH
+    /// is used.
     pub node: Option<PathBuf>,
-    /// A job with actions is on its way: node is looked for before it comes.
+    /// True if a job that uses actions is expected, so that Node.js is located in advance.
     pub expected: bool,
-    /// A forge that does not answer is waited for: nobody sits before this agent who would rather hear of it.
+    /// Wait longer for an unreachable forge. Set on farm agents, where no user is waiting for a
+    /// quick error.
     pub patient: bool,
 }
 
 impl ActionSettings {
-    /// Whether there is somewhere to take actions from, and git to take them.
+    /// Whether at least one action source is configured and `git` is on PATH.
     pub(crate) fn can_fetch(&self) -> bool {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let has_git = std::env::split_paths(&path).any(|folder| folder.join("git").is_file());
@@ -78,32 +83,35 @@ impl ActionSettings {
     }
 }
 
-/// Brings actions. One for an agent.
+/// Fetches and caches third-party actions. Each agent has one instance.
 #[derive(Debug)]
 pub struct Library {
     settings: ActionSettings,
-    /// Which tree a commit has, and on a person's machine which commit a tag or branch last was; a file each.
+    /// Directory of the lookup cache, with one file per entry. It maps commits to trees and, for
+    /// local runs, tags and branches to their last known commit.
     known: PathBuf,
-    /// No two jobs fetch the same repository at once, and few wait for another one's.
+    /// Locks striped by repository, so that two jobs never fetch the same repository at once and
+    /// rarely wait for an unrelated one.
     fetching: [Mutex<()>; FETCHES_MAX],
-    /// Those that a person has waited for in vain. The process lasts for one run, which does not wait for them again.
+    /// Sources that have timed out during a local run. The process lasts for one run, and does not
+    /// wait for them again.
     silent: parking_lot::Mutex<BTreeSet<ActionSource>>,
     node: OnceCell<PathBuf>,
 }
 
-/// A commit of an action's repository that is here.
+/// A commit of an action's repository whose files are in the local store.
 #[derive(Debug)]
 pub(crate) struct Had {
     pub(crate) commit: String,
-    /// For this, and not known before.
+    /// True if the commit was just downloaded, and false if it was cached.
     pub(crate) fetched: bool,
-    /// Why its repository did not say which it is, so that it is the one of last time.
+    /// If the ref could not be resolved and the last known commit was used, the reason.
     pub(crate) unconfirmed: Option<String>,
-    /// Its files, which stay in the store meanwhile.
+    /// The commit's files. They stay in the store while this value exists.
     pub(crate) tree: FetchedTree,
 }
 
-/// Why an action is not here.
+/// An error in preparing something that a job needs, such as an action or a container.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct NotHad {
@@ -122,16 +130,16 @@ impl NotHad {
         Self::new(FailureClass::Config, message)
     }
 
-    /// It may go well elsewhere, or later.
+    /// A transient failure that may not recur later or on another agent.
     pub(crate) fn passing(message: impl Into<String>) -> Self {
         Self::new(FailureClass::Cache, message)
     }
 }
 
 impl Library {
-    /// Notes go to a folder of `data_dir`.
+    /// Creates the library, with its lookup cache in a subdirectory of `data_dir`.
     pub fn new(mut settings: ActionSettings, data_dir: &Path) -> Self {
-        // Steps run elsewhere than this agent.
+        // Make the path absolute, because steps have a different working directory from the agent.
         let absolute = |node: PathBuf| std::path::absolute(&node).unwrap_or(node);
         settings.node = settings.node.map(absolute);
         let known = data_dir.join("actions");
@@ -139,25 +147,26 @@ impl Library {
         Self { settings, known, fetching, silent, node: OnceCell::new() }
     }
 
-    /// What runs actions in JavaScript. `others`: as a user of its own.
+    /// Returns the Node.js binary for JavaScript actions, searching `path` on first use. `others`
+    /// is true if jobs run as a different user from the agent.
     pub(crate) async fn node(&self, path: &str, others: bool) -> Result<&Path, String> {
         let memo = self.known.join("node");
         let find = || node::find(self.settings.node.as_deref(), path, others, &memo);
         self.node.get_or_try_init(find).await.map(PathBuf::as_path)
     }
 
-    /// Whether that one was found.
+    /// Whether a Node.js binary has been found.
     pub(crate) fn has_node(&self) -> bool {
         self.node.initialized()
     }
 
-    /// The release of that one, once it is found.
+    /// Returns the major version of the Node.js binary, if one has been found.
     pub(crate) async fn node_release(&self) -> Option<u32> {
         node::release(self.node.get()?, &self.known.join("node")).await
     }
 
-    /// Puts the machine's own tools where an action, by the name of its repository, looks for tools
-    /// before it downloads any.
+    /// Adds the host's installed tools to the tool cache, so that a setup action finds them instead
+    /// of downloading them. The action's repository name determines which tools are added.
     pub(crate) async fn offer_tools(
         &self,
         (action, earlier): (String, Vec<String>),
@@ -168,7 +177,8 @@ impl Library {
         blocking(offer).await.map_err(std::io::Error::other)?
     }
 
-    /// The commit that the action is in this run. `locked`: what the workflow's lock file says.
+    /// Resolves `action` to this run's commit and fetches its files. `locked` holds the entries of
+    /// the workflow's lock file.
     pub(crate) async fn get(
         &self,
         action: &RemoteAction,
@@ -177,7 +187,8 @@ impl Library {
         pins: &Pins,
     ) -> Result<Had, NotHad> {
         let name = action.locked_name();
-        // What is locked is as good as named by its commit, whatever others call by its tag.
+        // Treat a locked action as if it were referenced by commit, regardless of what its tag
+        // resolves to elsewhere in the run.
         let locked = match locked.filter(|_| !action.is_pinned()).map(|locked| locked.get(&name)) {
             Some(Some(commit)) => {
                 Some(RemoteAction { reference: commit.clone(), ..action.clone() })
@@ -214,7 +225,8 @@ impl Library {
         {
             return Ok(Had { commit: commit.id.clone(), fetched: false, unconfirmed: None, tree });
         }
-        // Not the workflow's fault then, and another agent may well have it.
+        // A missing source directory is this agent's problem and not the workflow's, so let another
+        // agent retry.
         let or_astray = |error| match source.missing_folder().filter(|_| self.settings.patient) {
             Some(folder) => NotHad::passing(format!(
                 "directory `{folder}` from the agent's `--actions` does not exist"
@@ -240,7 +252,8 @@ impl Library {
         Ok(Had { commit: stands.id, fetched, unconfirmed, tree })
     }
 
-    /// The commit of a tag or a branch; or that of last time, and why: a person works on without a network.
+    /// Resolves a tag or branch to a commit. If the server is unreachable in a local run, returns
+    /// the last known commit and the reason, so that local runs work offline.
     async fn commit_of(
         &self,
         name: &str,
@@ -258,7 +271,8 @@ impl Library {
         match tokio::time::timeout(KNOWN_WAIT, asked).await {
             Ok(Ok(commit)) => Ok((commit, None)),
             Ok(Err(error)) if error.class == FailureClass::Config => {
-                // What its repository has taken back must not return with the next outage.
+                // Forget a ref that the repository has removed, so that it does not reappear during
+                // the next outage.
                 let _ = fs::remove_file(note);
                 Err(error)
             }
@@ -278,16 +292,19 @@ impl Library {
         self.known.join(&*blake3::hash(format!("{place}\n{of}").as_bytes()).to_hex())
     }
 
-    /// The tree of a commit, from here or from where the repository is.
+    /// Returns the tree of a commit, from the cache or from the remote. The flag is true if the
+    /// commit was downloaded.
     async fn commit(
         &self,
         place: &Remote,
         (id, reference): (String, &str),
         blobs: &Blobs,
     ) -> Result<(Commit, bool), NotHad> {
-        // The number changes with what the files of a commit are.
+        // The number is a format version. Change it when the way that a commit's files are produced
+        // changes.
         let note = self.note(place, &format!("{id} 3"));
-        // Files that name their release are others once the commit has got the tag that is asked for.
+        // Files with `export-subst` depend on the repository's tags, so they are also keyed by the
+        // requested ref.
         let as_named = |name: &str| self.note(place, &format!("{id} 4 {name}"));
         let is_by_commit = reference.eq_ignore_ascii_case(&id);
         let of_release = as_named(if is_by_commit { &id } else { reference });
@@ -302,11 +319,11 @@ impl Library {
         }
         let turn = usize::from(blake3::hash(place.to_string().as_bytes()).as_bytes()[0]);
         let _fetching = self.fetching[turn % FETCHES_MAX].lock().await;
-        // Whoever was first may have brought it.
+        // Another job may have fetched the commit while this one waited for the lock.
         if let Some(tree) = noted().await {
             return Ok((Commit { id, tree }, false));
         }
-        // What is taken stays until it is uploaded.
+        // Pin the files against eviction until they are uploaded.
         let blobs = &blobs.keeping();
         let store = blobs
             .local()
@@ -314,7 +331,7 @@ impl Library {
             .ok_or_else(|| NotHad::config("this agent has no local blob store"))?;
         let (tree, goes_by_tags) = patiently(&place.to_string(), self.settings.patient, || async {
             let passing = |error: std::io::Error| GitError::Passing(error.to_string());
-            // Not among the notes, which may all be forgotten meanwhile.
+            // Use a directory outside the lookup cache, which may be cleared at any time.
             let scratch = self.known.with_extension("new");
             fs::create_dir_all(&scratch).map_err(passing)?;
             let scratch = tempfile::tempdir_in(&scratch).map_err(passing)?;
@@ -336,7 +353,8 @@ impl Library {
             NotHad::passing(format!("cannot store the files fetched from `{place}`: {error}"))
         })?;
         self.remember(if goes_by_tags { &of_release } else { &note }, &tree.to_string());
-        // Who pins or locks what has run here needs no network for it, and gets what the forge said last.
+        // Also cache the tree under the commit. Pinning or locking an action that has already run
+        // here then needs no network, and gets the most recently fetched files.
         if goes_by_tags && !is_by_commit {
             self.remember(&as_named(&id), &tree.to_string());
         }
@@ -348,7 +366,8 @@ impl Library {
         self.settings.patient
     }
 
-    /// Lost, it costs another fetch.
+    /// Writes an entry of the lookup cache. Errors are only logged, because a lost entry just costs
+    /// another fetch.
     fn remember(&self, note: &Path, text: &str) {
         let full = fs::read_dir(&self.known).is_ok_and(|known| known.count() > KNOWN_MAX);
         let forgotten = if full { steading_cas::remove_tree(&self.known) } else { Ok(()) };
@@ -361,15 +380,15 @@ impl Library {
     }
 }
 
-/// The tree that a note tells of, if it can still be had.
+/// Returns the tree recorded in the cache entry `note`, if its files are still available.
 async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
     let tree = fs::read_to_string(note).ok()?.parse().ok()?;
     let _held = blobs.fetch_tree(&tree).await.ok()?;
-    // The farm may have collected what this machine still has.
+    // Upload the tree again, because the farm may have garbage-collected it.
     blobs.upload_tree(&tree).await.is_ok().then_some(tree)
 }
 
-/// The error for an action that git could not fetch. `why` includes git's own output.
+/// Builds the error for an action that Git could not fetch. `why` includes Git's own output.
 fn not_fetched(class: FailureClass, what: &str, why: &str) -> NotHad {
     let hint = "pass `--actions PATTERN=SOURCE` to `stead run` or to the agent; SOURCE is a URL (with \
                 USER:PASSWORD@ for a private repository) or, on an offline machine, the absolute \
@@ -377,7 +396,7 @@ fn not_fetched(class: FailureClass, what: &str, why: &str) -> NotHad {
     NotHad { message: format!("cannot fetch `{what}`: {why}"), class, hint: Some(hint) }
 }
 
-/// Tries again what may go well then.
+/// Runs `attempt`, retrying transient errors with backoff.
 async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
     what: &str,
     patient: bool,

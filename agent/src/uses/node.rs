@@ -1,4 +1,5 @@
-//! The `node` that runs actions: the one that is named, else the machine's.
+//! Finds the Node.js binary that runs JavaScript actions: the one configured with `--node`, or else
+//! one on the host's PATH.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -11,18 +12,18 @@ use tokio::process::Command;
 
 use crate::passable::closed_to_others;
 
-/// Oldest release that runs the actions of today.
+/// The oldest major version of Node.js that runs current actions.
 const RELEASE_MIN: u32 = 20;
 
-/// Longest time in which a node says its version, seconds.
+/// Timeout for `node --version`, in seconds.
 const VERSION_S_MAX: u64 = 20;
 
-/// Finds the program. `others`: it is to run as a user of its own; `memo`: a file that remembers
-/// what was found.
+/// Finds a usable Node.js binary. `others` is true if jobs run as a different user, who must be
+/// able to access the binary. `memo` is a file that caches the version check.
 ///
 /// # Errors
 ///
-/// What to do about it.
+/// Returns a message that explains how to fix the problem.
 pub async fn find(
     named: Option<&Path>,
     path: &str,
@@ -60,7 +61,8 @@ pub async fn find(
     ))
 }
 
-/// The release that the program says it is, or said when it was asked last.
+/// Returns the major version of a Node.js binary, using the result cached in `memo` if the binary
+/// is unchanged.
 pub(super) async fn release(node: &Path, memo: &Path) -> Option<u32> {
     let name = name_of(node);
     let known = std::fs::read_to_string(memo).ok();
@@ -71,15 +73,15 @@ pub(super) async fn release(node: &Path, memo: &Path) -> Option<u32> {
     }
     let release = ask(node).await?;
     if let Some(name) = name {
-        // Only time is lost.
+        // Ignore errors, because a missing cache entry only costs time.
         let made = memo.parent().map_or(Ok(()), std::fs::create_dir_all);
         let _ = made.and_then(|()| std::fs::write(memo, format!("{name}{release}\n")));
     }
     Some(release)
 }
 
-/// Tells a program from all that may stand at its place later. None for a script, which may choose
-/// another one each time.
+/// Returns a string that changes whenever the binary is replaced. Returns `None` for a script,
+/// which may start a different Node.js each time.
 fn name_of(node: &Path) -> Option<String> {
     let mut begin = [0; 4];
     File::open(node).ok()?.read_exact(&mut begin).ok()?;

@@ -1,5 +1,5 @@
-//! Which commit an action is in a run, and which image a tag: what its first job found, for all the
-//! others too.
+//! Pins the commit of each action and the digest of each image for a whole run. The first job to
+//! resolve a name records the result with the coordinator, and all other jobs use that result.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use tonic::{Code, Status};
 use super::NotHad;
 use crate::agents::Agents;
 
-/// How long a coordinator may be away on end before the job is given to another agent,
-/// seconds.
+/// How long in seconds a call is retried while the coordinator is unreachable. After that, the job
+/// is retried on another agent.
 const AWAY_S_MAX: u64 = 60;
 
-/// The tree of a pin that has no files in the blob store.
+/// Placeholder tree digest for a pin that has no files in the blob store.
 const NO_TREE: Digest = Digest { hash: [0; 32], size: 0 };
 
 /// One commit of an action's repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Commit {
     pub(super) id: String,
-    /// Its files.
+    /// Root digest of the commit's files.
     pub(super) tree: Digest,
 }
 
-/// The run's memory of actions.
+/// Client for the values that the coordinator pins for a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Pins {
     pub(crate) agents: Agents,
@@ -33,12 +33,13 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// What stands for the action in this run.
+    /// Returns the commit that is pinned for `action` in this run, if any.
     pub(super) async fn ask(&self, action: &str) -> Result<Option<Commit>, Status> {
         self.call(v1::PinActionRequest { action: action.to_owned(), ..Default::default() }).await
     }
 
-    /// Says what was found, and returns what stands: another job may have been first.
+    /// Proposes `found` for `action`, and returns the pinned commit. The two differ if another job
+    /// pinned a commit first.
     pub(super) async fn say(&self, action: &str, found: Commit) -> Result<Commit, Status> {
         let request = v1::PinActionRequest {
             action: action.to_owned(),
@@ -49,7 +50,7 @@ impl Pins {
         Ok(self.call(request).await?.unwrap_or(found))
     }
 
-    /// The tree that stands under this name in the run: what was `found`, unless another job was first.
+    /// Returns the tree that is pinned under `name` in this run. Pins `found` if there is none yet.
     pub(crate) async fn tree(
         &self,
         name: &str,
@@ -60,8 +61,8 @@ impl Pins {
         Ok(self.call(request).await?.map(|stands| stands.tree))
     }
 
-    /// The first value that any job of the run recorded under this name. Records `value` if there is
-    /// none yet.
+    /// Returns the first value that any job of the run recorded under `name`. Records `value` if
+    /// there is none yet.
     pub(crate) async fn first(
         &self,
         name: &str,
@@ -77,8 +78,8 @@ impl Pins {
         value.map_err(|error| Status::internal(format!("invalid pinned value: {error}")))
     }
 
-    /// The digest, `sha256:…`, that an image has in this run: what was `found`, unless another job
-    /// was first.
+    /// Returns the digest (`sha256:…`) that is pinned for an image in this run. Pins `found` if
+    /// there is none yet.
     pub(crate) async fn image(
         &self,
         name: &str,
@@ -87,7 +88,7 @@ impl Pins {
         let image = format!("docker://{name}");
         let stands = match found.and_then(|digest| digest.strip_prefix("sha256:")) {
             Some(id) => {
-                // Its files are the engine's.
+                // Images have no CAS tree, so use a placeholder digest.
                 let found = Commit { id: id.to_owned(), tree: NO_TREE };
                 self.say(&image, found).await.map(Some)
             }
@@ -110,7 +111,7 @@ impl Pins {
             .call_for(wait, &request, async |mut client, request| client.pin_action(request).await);
         let stands = match call.await {
             Ok(stands) => stands,
-            // An older coordinator: each job finds out by itself.
+            // An older coordinator has no pins, so each job resolves names by itself.
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),
             Err(status) => return Err(status),
         };

@@ -1,11 +1,12 @@
-//! Where the repositories of actions are.
+//! Maps action repositories to the URLs or directories that they are fetched from, as configured
+//! with `--actions`.
 
 use std::path::Path;
 use std::str::FromStr;
 
 use steading_pipeline::action::{GITHUB, RemoteAction};
 
-/// What stands for the parts of a repository's name in a place.
+/// Placeholders for the repository's owner and name in a source location.
 const OWNER: &str = "{owner}";
 const REPO: &str = "{repo}";
 
@@ -16,13 +17,13 @@ const REPO: &str = "{repo}";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ActionSource {
     server: String,
-    /// None: any.
+    /// `None` matches any owner. The same applies to `repo`.
     owner: Option<String>,
     repo: Option<String>,
     place: String,
 }
 
-/// Why a text is no [`ActionSource`]. None of it is said again: it may have a password.
+/// An invalid [`ActionSource`]. The messages never quote the input, which may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseActionSourceError {
     #[error(
@@ -41,13 +42,13 @@ pub enum ParseActionSourceError {
 }
 
 impl ActionSource {
-    /// All from github.com.
+    /// A source that fetches every action from github.com.
     pub fn github() -> Self {
         let place = format!("{GITHUB}/{OWNER}/{REPO}");
         Self { server: GITHUB.to_owned(), owner: None, repo: None, place }
     }
 
-    /// Its place, where that is a folder of this machine which is not there.
+    /// Returns the source's directory if it is a local path that does not exist.
     pub fn missing_folder(&self) -> Option<&str> {
         let fixed = self
             .place
@@ -73,7 +74,7 @@ impl ActionSource {
     }
 }
 
-/// Which of them has the action's repository. The first pattern that matches decides.
+/// Returns the first source whose pattern matches the action's repository.
 pub(super) fn source_of<'a>(
     sources: &'a [ActionSource],
     action: &RemoteAction,
@@ -81,7 +82,7 @@ pub(super) fn source_of<'a>(
     sources.iter().find(|source| source.matches(action))
 }
 
-/// Where that repository is.
+/// Returns the URL or directory of the action's repository.
 pub(super) fn place_of(sources: &[ActionSource], action: &RemoteAction) -> Option<String> {
     source_of(sources, action).map(|source| source.of(action))
 }
@@ -106,11 +107,13 @@ impl FromStr for ActionSource {
             None if pattern == "*" => (None, None),
             None => return Err(ParseActionSourceError::Pattern),
         };
-        // What git would take for an option, or find relative to wherever the agent stands.
+        // Reject values that Git would parse as an option or as a path relative to the agent's
+        // working directory.
         if !place.starts_with('/') && !place.contains(':') {
             return Err(ParseActionSourceError::Place);
         }
-        // Every job is shown a place, but for the password of a well-formed URL.
+        // Jobs see the location in messages, and a password is hidden only in a well-formed HTTP(S)
+        // URL. Reject anything else that may contain one.
         let (scheme, rest) = place.split_once("://").unwrap_or(("", place));
         let shows_password = match scheme {
             "https" | "http" => {

@@ -29,48 +29,58 @@ use steading_cas::remove_tree;
 use crate::passable::closed_to_others;
 use crate::workspace::Workspace;
 
-/// Most installations of one tool that are offered.
+/// Maximum number of tool installations added to the tool cache at once.
 const FOUND_MAX: usize = 100;
 
-/// Longest time in which a program says its version, and how often it is asked whether it has.
+/// Timeout for a program to print its version. `VERSION_POLL` is the interval for checking whether
+/// it has exited.
 const VERSION_MAX: Duration = Duration::from_secs(10);
 const VERSION_POLL: Duration = Duration::from_millis(2);
 
-/// Most bytes of that.
+/// Maximum number of bytes read from a program's version output.
 const VERSION_BYTES_MAX: usize = 4 << 10;
 
-/// Programs that come with node.
+/// Programs that are installed with Node.js.
 const BESIDE_NODE: [&str; 3] = ["npm", "npx", "corepack"];
 
-/// Runs when an offered Python starts: pip is found where the machine has it, unless the job has installed its own.
+/// A `.pth` startup hook that imports pip from the host's Python, unless the job has installed its
+/// own.
 const BESIDE_PYTHON: &str = "import sys, importlib.machinery as m; \
     sys.meta_path.append(type('Given', (), {'find_spec': staticmethod(\
     lambda name, path=None, target=None, m=m: m.PathFinder.find_spec(name, [PACKAGES], target) \
     if name == 'pip' else None)}))\n";
 
-/// Likewise: to uv, when that asks what it is, it is an installation. uv passes over a virtual environment on PATH, for
-/// `--system` and for its own ones, and takes the machine's next Python without a word. To be one for all would take a
-/// copy of the standard library: behind links, coverage.py measures that too.
-/// Debian's would then name folders below `local`, were its scheme not held.
+/// A `.pth` startup hook that makes the virtual environment look like a full installation to uv's
+/// interpreter probe.
+///
+/// uv skips a virtual environment on PATH, both for `--system` and for creating environments, and
+/// silently uses the host's next Python. A real installation would need a copy of the standard
+/// library, because coverage.py measures a symlinked one. The hook also fixes the install scheme,
+/// since Debian's Python would otherwise use directories below `local`.
 const FOR_UV: &str = "import os, sys; sys.flags.isolated and os.path.exists('/proc/self/cmdline') \
     and os.path.exists(sys.prefix + '/lib/python3.%d/site-packages/steading-uv.pth' % sys.version_info[1]) \
     and b'get_interpreter_info' in open('/proc/self/cmdline', 'rb').read() and (\
     vars(sys).update(base_prefix=sys.prefix, base_exec_prefix=sys.prefix, _base_executable=os.path.realpath(sys.executable)), \
     setattr(__import__('sysconfig'), 'get_preferred_scheme', lambda key: 'posix_' + key))\n";
 
-/// Likewise it is its own base to Poetry and its probes: without an environment of its own, Poetry installs into the base, and
-/// removes from it. Not to the virtualenv in the same process, which has to find the standard library.
+/// A `.pth` startup hook that makes Poetry and its probes see the virtual environment as its own
+/// base installation.
+///
+/// Without an environment of its own, Poetry installs into and removes from the base installation.
+/// The hook does not affect virtualenv in the same process, which must find the standard library.
 const FOR_POETRY: &str = "import sys; sys.__getattr__ = lambda name, sys=sys: sys.prefix if name == 'real_prefix' \
     and (sys._getframe(1).f_globals.get('__name__', '').startswith('poetry.') \
     or sys.flags.isolated and '__file__' not in sys._getframe(1).f_globals) else object.__getattribute__(sys, name)\n";
 
-/// What an offered Python before 3.12 gets a copy of, by its name up to the version: without its own metadata setuptools knows none of its commands.
+/// Name prefixes of the packages that are copied into environments for Python before 3.12. The
+/// metadata is included, because setuptools cannot find its commands without it.
 const SETUPTOOLS: [&str; 4] = ["setuptools", "pkg_resources", "_distutils_hack", "distutils"];
 
-/// Ends the name of a file beside what an agent offered, and will offer anew.
+/// Suffix of the marker file for a tool cache entry that the agent created, and recreates for each
+/// job.
 const OFFERED: &str = "steading";
 
-/// One installation of the machine's.
+/// A tool installation found on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Tool {
     name: &'static str,
@@ -78,29 +88,34 @@ pub(super) struct Tool {
     content: Content,
 }
 
-/// How it is offered. Where programs install others beside themselves, that has to be the job's
-/// own affair and not the machine's.
+/// How a tool is placed in the tool cache. Anything that the tool installs next to itself must go
+/// into the job's directory and not the host's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Content {
-    /// A folder with `bin` and all else that it needs.
+    /// A self-contained directory with a `bin` subdirectory.
     Folder(PathBuf),
-    /// A copy of `node` from this folder, which takes the folder above its own for its home.
+    /// The directory that contains `node`. The binary is copied, because it uses the parent of its
+    /// own directory as the install prefix.
     Node(PathBuf),
-    /// An environment of this Python, whose packages are in the folder `packages`.
+    /// A virtual environment based on `program`. `packages` is the host's directory that contains
+    /// pip.
     Python { program: PathBuf, minor: String, packages: Option<PathBuf> },
 }
 
-/// Where to look.
+/// The locations to search for installed tools.
 #[derive(Clone, Debug)]
 pub(crate) struct Where {
     pub(crate) path: String,
-    /// Of whoever runs the steps, if that is the agent's own user.
+    /// The agent user's home directory. Set only if steps run as that user.
     pub(crate) home: Option<PathBuf>,
     pub(crate) pyenv: Option<PathBuf>,
 }
 
-/// What the machine has of the tools that an action of this name sets up. Blocks.
-/// `earlier`: of the job's actions, for which tools have been offered: it may have installed into these.
+/// Finds the host's installations of the tools that an action named `action` sets up. Performs
+/// blocking I/O.
+///
+/// `earlier` lists the job's previous actions. Their tools are skipped, because the job may already
+/// have installed packages into them.
 pub(super) fn find(action: &str, earlier: &[String], at: &Where) -> Vec<Tool> {
     let names = |action: &str, tool| action.to_ascii_lowercase().contains(tool);
     let wants = |tool| names(action, tool) && !earlier.iter().any(|it| names(it, tool));
@@ -118,15 +133,15 @@ pub(super) fn find(action: &str, earlier: &[String], at: &Where) -> Vec<Tool> {
     if wants("go") {
         found.extend(folders.iter().filter_map(|folder| go(folder)));
     }
-    // The first one of a version is what a person would get.
+    // Keep the first installation of each version, which is the one that the user would get.
     let mut known = BTreeSet::new();
     found.retain(|tool: &Tool| known.insert((tool.name, tool.version.clone())));
     found.truncate(FOUND_MAX);
     found
 }
 
-/// Puts the tools where the job's actions look, those that its user gets to. What an action put
-/// there itself stays. Blocks.
+/// Adds the tools that the job's user can access to the tool cache. Entries that an action
+/// installed are left alone. Performs blocking I/O.
 pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "x64",
@@ -134,7 +149,8 @@ pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
         other => other,
     };
     let mut failed = Ok(());
-    // What the machine has no more would be taken for the best version. Users of their own begin with nothing.
+    // Remove entries for versions that the host no longer has, or an action could select one. Jobs
+    // with separate users start with an empty tool cache.
     for name in
         BTreeSet::from_iter(tools.iter().map(|it| it.name).filter(|_| workspace.user().is_none()))
     {
@@ -148,7 +164,7 @@ pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
         }
     }
     for tool in tools {
-        // One that cannot be offered is no reason to lack the others.
+        // Continue with the other tools if one fails.
         if let Err(error) = put(tool, arch, workspace) {
             let what = format!("{} {}: {error}", tool.name, tool.version);
             failed = Err(io::Error::new(error.kind(), what));
@@ -173,7 +189,8 @@ fn put(
     if folder.path().join(&complete).exists() && !offered.exists() {
         return Ok(());
     }
-    // The machine may have another one by now, and an earlier job have changed this one.
+    // Recreate the entry, because the host's installation may have changed or an earlier job may
+    // have modified the entry.
     remove_tree(&at)?;
     fs::write(&offered, "")?;
     match content {
@@ -189,13 +206,15 @@ fn put(
     fs::write(folder.path().join(complete), "")
 }
 
-/// By links to each program, so that a cached step sees the machine's and needs no copy.
+/// Adds a tool as individual symlinks, so that a cached step sees the host's binaries and needs no
+/// copy.
 fn put_folder(place: &Path, at: &Path) -> io::Result<()> {
     link_each(&place.join("bin"), &at.join("bin"), |_| true)?;
     link_each(place, at, |name| name != "bin")
 }
 
-/// Links to these entries of a folder, if there is one: what a job puts beside them is its own.
+/// Creates a symlink in `to` for each entry of `from` that matches the filter. Files that the job
+/// adds to `to` do not affect the host.
 fn link_each(from: &Path, to: &Path, wants: impl Fn(&str) -> bool) -> io::Result<()> {
     named(from, wants).try_for_each(|name| {
         fs::create_dir_all(to)?;
@@ -208,7 +227,7 @@ fn named(folder: &Path, wants: impl Fn(&str) -> bool) -> impl Iterator<Item = St
     entries.filter_map(|it| it.file_name().into_string().ok()).filter(move |name| wants(name))
 }
 
-/// The folder above the `bin` in which a program really is.
+/// Returns a program's install prefix: the parent of its `bin` directory, after resolving symlinks.
 fn prefix(program: &Path) -> io::Result<PathBuf> {
     Ok(program.canonicalize()?.ancestors().nth(2).unwrap_or(Path::new("/")).to_owned())
 }
@@ -216,14 +235,15 @@ fn prefix(program: &Path) -> io::Result<PathBuf> {
 fn put_node(place: &Path, at: &Path) -> io::Result<()> {
     fs::create_dir_all(at.join("bin"))?;
     fs::copy(place.join("node"), at.join("bin/node"))?;
-    // That of conda looks for its libraries from where it is.
+    // Conda's Node.js loads its shared libraries relative to the binary.
     let libraries = prefix(&place.join("node"))?.join("lib");
     if named(&libraries, |name| name.starts_with("libnode.so")).next().is_some() {
         link_each(&libraries, &at.join("lib"), |name| name.contains(".so"))?;
     }
     for name in BESIDE_NODE {
         let Ok(mut to) = place.join(name).canonicalize() else { continue };
-        // npm replaces only those links that lead into its own packages, and changes these.
+        // Copy the package. npm replaces only symlinks that point into its own `node_modules`, and
+        // it modifies the packages there.
         if let Some(all) = to.ancestors().find(|it| it.ends_with("node_modules"))
             && let Ok(within) = to.strip_prefix(all)
             && let Some(package) = within.iter().next()
@@ -240,7 +260,8 @@ fn put_node(place: &Path, at: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A distribution may have put what a package needs beside it, where a copy would not find that.
+/// Whether a package contains all of its dependencies. A distribution may install them elsewhere,
+/// where a copy would not find them.
 fn is_whole(package: &Path) -> bool {
     let text = fs::read(package.join("package.json")).unwrap_or_default();
     let about: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -265,7 +286,7 @@ fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// As `python -m venv` makes it, in no time.
+/// Creates a virtual environment like `python -m venv`, but without the delay of running Python.
 fn put_python(
     program: &Path,
     (version, minor): (&str, &str),
@@ -285,15 +306,16 @@ fn put_python(
     }
     fs::write(own.join("steading-uv.pth"), FOR_UV)?;
     fs::write(own.join("steading-poetry.pth"), FOR_POETRY)?;
-    // Without these CMake and pkg-config take another Python of the machine, and say nothing. Through links to headers
-    // uv would write.
+    // Without these files, CMake and pkg-config silently use another Python on the host. Headers
+    // are not linked, because uv would write through the links.
     let (base, python) = (prefix(program)?, format!("python3.{minor}"));
     link_each(&base.join("lib/pkgconfig"), &at.join("lib/pkgconfig"), |name| {
         name.starts_with("python")
     })?;
     let config = base.join(format!("bin/{python}-config"));
     for name in ["python3", &python].iter().filter(|_| config.exists()) {
-        // It looks for the rest from where it is called.
+        // Use a wrapper script, because `python-config` locates the installation from the path that
+        // it is called by.
         let quoted = config.to_string_lossy().replace('\'', r"'\''");
         put_script(&bin.join(format!("{name}-config")), &format!("'{quoted}'"))?;
     }
@@ -318,7 +340,8 @@ fn put_setuptools(packages: &Path, own: &Path) -> io::Result<()> {
         } else {
             fs::copy(from, &to).map(drop)?
         }
-        // Without a list of its files, as a distribution may have it, pip replaces only what has the older form.
+        // A distribution may omit `RECORD`. pip can then replace the package only if it is in the
+        // older egg-info format.
         if to.join("METADATA").exists() && !to.join("RECORD").exists() {
             fs::rename(to.join("METADATA"), to.join("PKG-INFO"))?;
             fs::rename(&to, to.with_extension("egg-info"))?;
@@ -332,7 +355,7 @@ fn put_script(at: &Path, command: &str) -> io::Result<()> {
     fs::set_permissions(at, fs::Permissions::from_mode(0o755))
 }
 
-/// To the user of the job's steps, with all that is in it.
+/// Recursively changes the owner of `path` to the job's user.
 fn give(workspace: &Workspace, path: &Path) -> io::Result<()> {
     workspace.own(path)?;
     if !fs::symlink_metadata(path)?.is_dir() {
@@ -347,7 +370,7 @@ fn node(folder: &Path) -> Option<Tool> {
     Some(Tool { name: "node", version, content: Content::Node(folder.to_owned()) })
 }
 
-/// What pyenv installed, a folder for each version.
+/// Finds the Pythons that pyenv has installed, with one directory per version.
 fn pyenv(versions: &Path) -> Vec<Tool> {
     let is_version = |name: &str| name.split('.').all(|part| part.parse::<u32>().is_ok());
     let found = named(versions, is_version).filter_map(|version| {
@@ -364,13 +387,14 @@ fn pyenv(versions: &Path) -> Vec<Tool> {
     found.collect()
 }
 
-/// `python3.11` and its like.
+/// Finds versioned Python binaries such as `python3.11` in a directory.
 fn pythons(folder: &Path) -> Vec<Tool> {
-    // pyenv's, each of which takes a second to start another one.
+    // Skip pyenv's shims, each of which takes a second to start the real Python.
     if folder.ends_with("shims") {
         return Vec::new();
     }
-    // A shim starts another one, which is found where it is.
+    // Print the real executable to detect shims. The Python behind a shim is found in its own
+    // directory.
     const ASK: &str = "import os, platform, sys; print(platform.python_version())
 print(os.path.realpath(sys.executable))
 try: import pip; print(os.path.dirname(os.path.dirname(pip.__file__)))
@@ -393,7 +417,7 @@ except ImportError: pass";
     found.collect()
 }
 
-/// `go` lies in `bin` of a folder that says its version.
+/// Finds a Go installation from its `bin/go`, and reads the version from its `VERSION` file.
 fn go(folder: &Path) -> Option<Tool> {
     let program = folder.join("go").canonicalize().ok()?;
     let root =
@@ -403,7 +427,7 @@ fn go(folder: &Path) -> Option<Tool> {
     Some(Tool { name: "go", version, content: Content::Folder(root.to_owned()) })
 }
 
-/// What a program prints, if it ends well and soon.
+/// Runs a program and returns its stdout, if the program succeeds within the timeout.
 fn said(program: &Path, arguments: &[&str]) -> Option<String> {
     if !program.is_file() {
         return None;
@@ -418,14 +442,14 @@ fn said(program: &Path, arguments: &[&str]) -> Option<String> {
             Ok(Some(status)) => break status,
             Ok(None) if Instant::now() < until => std::thread::park_timeout(VERSION_POLL),
             _ => {
-                // A pyenv that waits for a lock, say.
+                // Kill a program that hangs, such as a pyenv that is waiting for a lock.
                 let _ = child.kill();
                 let _ = child.wait();
                 return None;
             }
         }
     };
-    // Something that it left running may keep the pipe open: what is there is all.
+    // Read without blocking, because a leftover child process may hold the pipe open.
     fcntl(&out, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok()?;
     let mut bytes = vec![0; VERSION_BYTES_MAX];
     let length = out.read(&mut bytes).ok()?;

@@ -1,4 +1,5 @@
-//! Workflows of other repositories, for those who submit what calls them.
+//! Fetches reusable workflows from other repositories, for clients that submit a workflow that
+//! calls them.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +9,15 @@ use steading_pipeline::action::RemoteAction;
 use super::git::{self, Remote};
 use super::{ActionSource, patiently, sources};
 
-/// Which commit each reference of a repository was, so that workflows of one repository that call each
-/// other are of one commit.
+/// The commit that each repository ref has resolved to. It ensures that all workflows from one
+/// repository and ref come from the same commit.
 pub type Commits = Mutex<BTreeMap<String, String>>;
 
-/// The text of a workflow or lock file, `OWNER/REPO/PATH@REF`, from where the sources say that its repository is.
+/// Fetches the workflow or lock file `OWNER/REPO/PATH@REF` from the matching action source.
 ///
 /// # Errors
 ///
-/// Why it cannot be had, for people.
+/// Returns a message for the user if the file cannot be fetched.
 pub async fn fetch_workflow(
     known: &[ActionSource],
     name: &str,

@@ -1,5 +1,7 @@
-//! Which of a slot's folders are still as they were found behind an earlier job. Most jobs write to few of them, and to
-//! look into one costs several times as much as to ask for its times.
+//! Remembers which of a slot's directories are still clean from an earlier job.
+//!
+//! Most jobs write to few of the directories, and checking a directory's change time is several
+//! times cheaper than listing it.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -13,20 +15,21 @@ use steading_cas::{Dir, change_mark};
 
 use crate::clock::{RACY_NS, nanoseconds};
 
-/// Device, inode, and when it was last changed, which nobody can set: by a name in it, or by its mode, owner or attributes.
+/// A directory's device, inode and change time. A process cannot set the change time, which
+/// reflects changes to the entries, mode, owner and attributes.
 type Stamp = (u64, u64, i64);
 
-/// Has a stamp for each folder of one slot at most.
+/// The stamps of a slot's clean directories.
 #[derive(Debug, Default)]
 pub(super) struct Cleared(Mutex<HashMap<OsString, Stamp>>);
 
 impl Cleared {
-    /// Whether it was noted, and nothing has happened to it since.
+    /// Whether the directory was recorded as clean and has not changed since.
     pub(super) fn has(&self, path: &Path, about: &Metadata) -> bool {
         self.0.lock().get(path.as_os_str()) == Some(&stamp(about))
     }
 
-    /// It is as a job wants it. `about`: from before that was looked into.
+    /// Records the directory as clean. `about` must have been read before the directory was listed.
     pub(super) fn note(&self, folder: &Dir, about: &Metadata) {
         self.note_at(folder, about, i64::try_from(since_epoch().as_nanos()).unwrap_or(0));
     }
@@ -76,7 +79,7 @@ mod tests {
             let made_ns = stamp(&about()).2;
             cleared.note_at(&folder, &about(), made_ns + RACY_NS - 1);
             assert!(!cleared.has(&path, &about()), "it may change again without a new time");
-            // As it has by the time that it is noted.
+            // Wait for the file system's clock to advance, as it would have in real use.
             while above.touch().unwrap() <= made_ns {}
             cleared.note_at(&folder, &about(), made_ns + RACY_NS);
             assert!(cleared.has(&path, &about()));

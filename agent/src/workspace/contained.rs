@@ -1,4 +1,4 @@
-//! The folders of a job whose steps run in a container.
+//! Prepares a job's directories for job containers and Docker actions.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write as _};
@@ -9,17 +9,18 @@ use nix::unistd::{getegid, geteuid};
 
 use super::{ABOVE, EVENT_FILE, FILES, FOLDER_MODE, HOME, TEMP, Workspace};
 
-/// What GitHub's runner calls that in RUNNER_TEMP.
+/// The name that GitHub's runner gives to the home directory of containers, under `RUNNER_TEMP`.
 pub(crate) const HOME_OF_IMAGES: &str = "_github_home";
 
 impl Workspace {
-    /// The same folders, which nobody has used yet, for steps in a container that run as this user
-    /// there; none: as root. They have tools of their own: the machine's may be links to what the
+    /// Adapts unused directories for steps that run in a container as `user`, or as root if `None`.
+    ///
+    /// The job gets its own tool cache, because the machine's cache may link to files that the
     /// container lacks.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// A file system operation failed.
     pub(crate) fn for_container(mut self, user: Option<(u32, u32)>) -> io::Result<Self> {
         (self.user, self.has_home, self.is_contained) = (user, true, true);
         self.seen.tools = self.seen.temp.join("_tools");
@@ -37,16 +38,17 @@ impl Workspace {
             lchown(folder, Some(owner), Some(group))?;
         }
         self.make_folder(&self.seen.tools)?;
-        // There the steps have this home, too.
+        // In a job container, steps and Docker actions share one home directory.
         match symlink(self.root.join(HOME), self.root.join(TEMP).join(HOME_OF_IMAGES)) {
-            // The engine has made it for a volume.
+            // The engine has already created the directory for a volume.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(self),
             linked => linked.map(|()| self),
         }
     }
 
-    /// HOME of actions that are images, as steps call it. As on GitHub it is the steps' own only where
-    /// these run in a container: what such an action sets up for git does not reach the machine's.
+    /// Returns the `HOME` of Docker actions, as steps see it. As on GitHub, steps share this home
+    /// only if they run in a container. An action's Git configuration therefore does not affect
+    /// steps on the host.
     pub(crate) fn home_of_images(&self) -> PathBuf {
         match self.is_contained {
             true => self.seen.home.clone(),
@@ -54,14 +56,16 @@ impl Workspace {
         }
     }
 
-    /// Where those actions have the event, and may write.
+    /// Returns the writable directory in which Docker actions find the event payload.
     pub(crate) fn workflow_of_images(&self) -> PathBuf {
         self.seen.temp.join("_github_workflow")
     }
 
-    /// Makes these two. The event is written anew: an earlier action may have changed it.
+    /// Creates the home and workflow directories of Docker actions. The event payload is rewritten,
+    /// because an earlier action may have changed it.
     pub(crate) fn make_ready_for_image(&self) -> io::Result<()> {
-        // For any user of an image, whatever the agent's umask is. One that a step made stays as it is.
+        // Make a new directory accessible to any container user, regardless of the agent's umask. A
+        // directory that a step created is left unchanged.
         let open = |path: &Path| {
             self.folder(path).or_else(|_| {
                 let made = self.make_folder(path)?;
@@ -74,7 +78,8 @@ impl Workspace {
         home.map(drop)
     }
 
-    /// Writes a file that all may read into a folder of the job's, at once: a step in the background may be reading it.
+    /// Writes a world-readable file into one of the job's directories. The write is atomic, because
+    /// a background step may be reading the file.
     pub(crate) fn replace_in(
         &self,
         folder: &steading_cas::Dir,
@@ -89,12 +94,12 @@ impl Workspace {
         fs::rename(folder.place().join(new), folder.place().join(name))
     }
 
-    /// The folders that containers see: first the one that is the agent's own.
+    /// Returns the directories that containers mount. The first one is owned by the agent.
     pub(crate) fn for_containers(&self) -> [PathBuf; 4] {
         [FILES, ABOVE, TEMP, HOME].map(|folder| self.root.join(folder))
     }
 
-    /// Lets others find their files among those of the steps, if the job lets them in at all.
+    /// Lets other users traverse the shared directory. They still need access to the job's root.
     pub(crate) fn open_files(&self) -> io::Result<()> {
         fs::set_permissions(self.root.join(FILES), Permissions::from_mode(0o711))
     }

@@ -1,4 +1,5 @@
-//! Folders that steps name, opened so that nothing leads out of the job's own.
+//! Opens directories that steps specify, without letting a path or symlink escape the job's
+//! directories.
 
 use std::fs;
 use std::io;
@@ -10,16 +11,17 @@ use steading_cas::Dir;
 use super::{ABOVE, ACTIONS, FILES, NAME, Workspace};
 
 impl Workspace {
-    /// Opens a folder for a step, relative to the workspace, or absolute as the step calls it.
+    /// Opens a directory on behalf of a step. `path` is relative to the workspace, or absolute as
+    /// the step sees it.
     ///
-    /// For a user of its own it must be inside one of the job's folders, and so must be all
-    /// that links on the way lead to: the agent must not read for a job
-    /// what the job may not. What is opened stays the same folder, whatever a process
-    /// that the job left running does to its name.
+    /// If the job has a dedicated user, the path and all symlinks in it must stay within the job's
+    /// directories, because the agent must not read files that the job cannot. The handle keeps
+    /// referring to the same directory even if a background process renames it.
     ///
     /// # Errors
     ///
-    /// What the file system says; [`leaves_workspace`] tells a path that leads out.
+    /// The directory cannot be opened. [`leaves_workspace`] identifies the error for a path that
+    /// escapes.
     pub fn folder(&self, path: &Path) -> io::Result<Dir> {
         match self.beneath(path)? {
             Some((root, inside)) => Dir::open(&root)?.beneath(&inside),
@@ -27,11 +29,11 @@ impl Workspace {
         }
     }
 
-    /// The same, with what is missing of it made.
+    /// Like [`Self::open_dir`], but creates missing directories.
     ///
     /// # Errors
     ///
-    /// As [`Self::folder`].
+    /// See [`Self::open_dir`].
     pub fn make_folder(&self, path: &Path) -> io::Result<Dir> {
         match self.beneath(path)? {
             Some((root, inside)) => Dir::open(&root)?.make_beneath(&inside, self.user),
@@ -43,7 +45,8 @@ impl Workspace {
         }
     }
 
-    /// Which folder of the job it has to be below; none: it may be anywhere.
+    /// Splits `path` into the job directory that confines it and the remainder. Returns `None` if
+    /// paths are not confined.
     fn beneath(&self, path: &Path) -> io::Result<Option<(PathBuf, PathBuf)>> {
         if self.user.is_none() {
             return Ok(None);
@@ -62,7 +65,7 @@ impl Workspace {
     }
 }
 
-/// Whether a folder was not opened because its path leads out of the workspace.
+/// Whether `error` means that a path escapes the job's directories.
 pub(crate) fn leaves_workspace(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::EXDEV as i32)
 }

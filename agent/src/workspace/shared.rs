@@ -28,38 +28,39 @@ use super::{
     ACTIONS, EVENT_FILE, FILES, LOCKED, Left, SEEN_FILES, Workspace, has_attributes, is_own,
 };
 
-/// Largest file that a step may write for its job, bytes: an output may have 1 MiB,
-/// and there may be many.
+/// Maximum size of a command file, in bytes. A file can hold many outputs of up to 1 MiB each.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Shared files whose inodes the next job uses again.
+/// Shared files whose inodes the next job reuses.
 const USED_AGAIN: [&str; 2] = [EVENT_FILE, "script.sh"];
 
-/// Of the files that a step writes for its job.
+/// Mode of command files.
 const WRITTEN_MODE: u32 = 0o600;
 
-/// Below the shared files, for steps with a user of their own: it has those that they write, and is theirs. The folder above
-/// stays the agent's, which finds sockets there.
+/// The subdirectory for command files if steps run as a dedicated user, who owns it. Its parent
+/// stays owned by the agent, because the agent's sockets are there.
 const OF_STEPS: &str = "steps";
 
 impl Workspace {
-    /// How steps call a file that the agent and they share.
+    /// Returns the path of a shared file as steps see it.
     pub fn shared_file(&self, name: &str) -> PathBuf {
         self.seen.files.join(name)
     }
 
-    /// The same folders for a step that runs beside others.
+    /// Returns a handle to the same directories, with separate file names, for a step that runs
+    /// concurrently with others.
     pub fn beside(&self, index: u32) -> Self {
         let (steps, spare) = Default::default();
         Self { mark: format!("{index}-"), steps, spare, ..self.clone() }
     }
 
-    /// Name of a shared file that belongs to the step.
+    /// Returns `name` with this step's prefix.
     pub fn own_file(&self, name: &str) -> String {
         format!("{}{name}", self.mark)
     }
 
-    /// Name of the step's script, which is `plain` until one has to stay.
+    /// Returns the file name for the step's script. The name is `plain` unless an earlier script
+    /// had to be preserved.
     pub(crate) fn script_file(&self, plain: &str) -> String {
         match self.scripts.load(Ordering::Relaxed) {
             0 => self.own_file(plain),
@@ -67,23 +68,24 @@ impl Workspace {
         }
     }
 
-    /// No later script takes the place of this step's: a shell reads its own as it goes on, and programs start theirs again.
+    /// Keeps later scripts from overwriting this step's script. A background shell may still be
+    /// reading it, or a program may re-execute it.
     pub(crate) fn keep_script(&self) {
         self.scripts.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Name of a file that the step writes for its job. Each step's has another one: what an
-    /// earlier step left running does not know it.
+    /// Returns the name of one of the step's command files. The name differs for each step, so that
+    /// background processes of earlier steps do not know it.
     pub fn step_file(&self, name: &str) -> String {
         let name = self.own_file(&format!("{name}_{}", self.steps.load(Ordering::Relaxed)));
         if self.user.is_some() { format!("{OF_STEPS}/{name}") } else { name }
     }
 
-    /// Makes the step's files, empty. As on GitHub it may remove or replace them.
+    /// Creates the step's empty command files. As on GitHub, the step may delete or replace them.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// A file cannot be created.
     pub fn begin_step(&self, names: impl Iterator<Item = &'static str> + Clone) -> io::Result<()> {
         if self.user.is_some() {
             Dir::open(&self.root.join(FILES))?.make_beneath(Path::new(OF_STEPS), self.user)?;
@@ -96,12 +98,14 @@ impl Workspace {
                 false => self.put_shared(&name, b"", true).map(drop),
             }
         };
-        // What stands in this step's way stands in no later one's.
+        // After a failure, move on to new names, so that the same obstacle does not block later
+        // steps.
         names.clone().try_for_each(make).inspect_err(|_| self.end_step(names))
     }
 
-    /// Gives a file that is as it was made another name, which costs a fraction of a new one. Extended attributes go with
-    /// the job: with this mode they decide nothing.
+    /// Renames an unmodified spare file, which is much cheaper than creating a file. Extended
+    /// attributes are not checked, because they have no effect with this mode and are removed with
+    /// the job.
     fn use_again(&self, old: &str, name: &str) -> bool {
         let [from, to] = [old, name].map(|name| self.root.join(FILES).join(name));
         let is_as_made = |it: fs::Metadata| {
@@ -114,8 +118,9 @@ impl Workspace {
             && (old == name || fs::rename(from, to).is_ok())
     }
 
-    /// Leaves these empty files of the step to the next one. Only where the job has no process any more, which could have one
-    /// open. Returns whether it does.
+    /// Keeps the step's empty command files for the next step, if reuse is allowed, and returns
+    /// whether it is. Call this only if the job has no remaining process that could have a file
+    /// open.
     pub(crate) fn spare(&self, names: impl Iterator<Item = &'static str>) -> bool {
         if self.may_spare() {
             *self.spare.lock() = names.map(|name| self.step_file(name)).collect();
@@ -123,23 +128,24 @@ impl Workspace {
         self.may_spare()
     }
 
-    /// Whether nothing but the job's own processes gets at the files: an engine knows no such path. A user of its own may have
-    /// passed them on, see [`Workspace::create`].
+    /// Whether only the job's own processes can reach the files. A container engine cannot resolve
+    /// the constant path. A dedicated user may have passed the files on; see [`Workspace::create`].
     fn may_spare(&self) -> bool {
         self.user.is_none() && self.seen.files == Path::new(SEEN_FILES)
     }
 
-    /// The step's files were read: they go, and the next step has others.
+    /// Deletes the step's command files after they have been read, and moves on to new names.
     pub fn end_step(&self, names: impl Iterator<Item = &'static str>) {
         for name in names {
-            // What stays goes with the job.
+            // Ignore errors. Remaining files are deleted at the end of the job.
             let _ =
                 self.reach(&self.step_file(name)).and_then(|(path, _open)| fs::remove_file(path));
         }
         self.steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Where the agent finds a shared file: one of the steps' folder through no link, for as long as that is held open.
+    /// Returns the agent's path of a shared file. For a file in the steps' subdirectory, the path
+    /// follows no symlink and is valid while the returned handle is open.
     fn reach(&self, name: &str) -> io::Result<(PathBuf, Option<Dir>)> {
         let files = self.root.join(FILES);
         let Ok(name) = Path::new(name).strip_prefix(OF_STEPS) else {
@@ -149,23 +155,25 @@ impl Workspace {
         Ok((folder.place().join(name), Some(folder)))
     }
 
-    /// Makes a folder for an action, to which steps may write. Returns how they call it, too.
+    /// Creates a directory for an action, writable by steps. Returns the directory and its path as
+    /// steps see it.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// The directory cannot be created.
     pub fn make_action_folder(&self, inside: &Path) -> io::Result<(Dir, PathBuf)> {
         let folder = Dir::open(&self.root.join(FILES))?;
         let inside = Path::new(ACTIONS).join(self.own_file("")).join(inside);
         Ok((folder.make_beneath(&inside, self.user)?, self.seen.files.join(inside)))
     }
 
-    /// Takes checkouts' credentials out of a job's folders that are to outlast it, and scripts, in which secrets are spelt out.
+    /// Deletes checkout credentials and scripts, which can contain secrets, from directories that
+    /// are preserved after their job.
     pub(crate) fn remove_secrets(root: &Path) -> io::Result<()> {
         Self::remove_shared(root, |it| it.starts_with(super::TOKEN_FILES) || it.contains("script"))
     }
 
-    /// Removes the shared files of such names.
+    /// Deletes the shared files whose names match `is_meant`.
     pub(crate) fn remove_shared(root: &Path, is_meant: impl Fn(&str) -> bool) -> io::Result<()> {
         let files = Dir::open_itself(&root.join(FILES))?;
         let entries = files.entries()?;
@@ -173,12 +181,12 @@ impl Workspace {
         names.filter(|it| is_meant(it)).try_for_each(|it| files.remove(it))
     }
 
-    /// Writes a file that the step may read, or a new one that it may write if `writable`.
-    /// Returns how the step calls it.
+    /// Writes a shared file, and returns its path as steps see it. With `writable`, the file is
+    /// newly created and the step may modify it.
     ///
     /// # Errors
     ///
-    /// What the file system says.
+    /// The file cannot be written.
     pub fn put_shared(&self, name: &str, bytes: &[u8], writable: bool) -> io::Result<PathBuf> {
         let (path, of_steps) = self.reach(name)?;
         let mode = if writable { WRITTEN_MODE } else { 0o644 };
@@ -189,9 +197,10 @@ impl Workspace {
             .mode(mode)
             .custom_flags(O_NOFOLLOW | O_NONBLOCK);
         let mut file = match open.open(&path) {
-            // A step may have put anything there.
+            // A step may have put something else at this path, so delete it and retry.
             Err(_) if fs::symlink_metadata(&path).is_ok() => {
-                // To remove a tree would keep this thread from other jobs for as long as a stranger likes.
+                // Never delete a tree in the steps' subdirectory. An untrusted job could make that
+                // block this thread indefinitely.
                 if of_steps.is_some() { fs::remove_file(&path) } else { remove_tree(&path) }?;
                 open.open(&path)?
             }
@@ -199,15 +208,16 @@ impl Workspace {
         };
         file.write_all(bytes)?;
         if writable {
-            // Not by its name, which may be another file's by now.
+            // Use the descriptor, because the name may refer to another file by now.
             self.user.map(|(user, group)| fchown(&file, Some(user), Some(group))).transpose()?;
         } else {
             let meta = file.metadata()?;
-            // Not before: ext4 sends a file to the disk at once that was cut to nothing and written.
+            // Truncate after writing. ext4 immediately flushes a file that was truncated to zero
+            // and then rewritten.
             if meta.len() != bytes.len() as u64 {
                 file.set_len(bytes.len() as u64)?;
             }
-            // Whatever the agent's umask is.
+            // Set the mode explicitly, because the agent's umask may have restricted it.
             if meta.mode() & 0o7777 != mode {
                 file.set_permissions(Permissions::from_mode(mode))?;
             }
@@ -215,19 +225,20 @@ impl Workspace {
         Ok(self.shared_file(name))
     }
 
-    /// What the run is about, as all steps may read it.
+    /// Returns the run's event payload, or `{}` if there is none.
     pub(crate) fn event(&self) -> io::Result<Vec<u8>> {
         let event = if_there(fs::read(self.root.join(FILES).join(EVENT_FILE)))?;
         Ok(event.unwrap_or_else(|| b"{}".to_vec()))
     }
 
-    /// Reads what a step left in a shared file.
+    /// Reads a shared file that a step has written.
     ///
-    /// The step may have put anything there: no symbolic link is followed to what only the agent may read.
+    /// Symlinks are not followed, because a step could point one at a file that only the agent may
+    /// read.
     ///
     /// # Errors
     ///
-    /// What the file system says, and a file that is too large.
+    /// The file cannot be read, is not a regular file, or is too large.
     pub fn take_shared(&self, name: &str) -> io::Result<Vec<u8>> {
         let (path, _open) = self.reach(name)?;
         let no_file = || {
@@ -238,12 +249,12 @@ impl Workspace {
         match if_there(fs::symlink_metadata(&path))? {
             Some(meta) if !meta.is_file() => return Err(no_file()),
             Some(meta) if meta.size() > 0 => (),
-            // A step that deleted it said nothing.
+            // A deleted file counts as empty.
             Some(_) | None => return Ok(Vec::new()),
         }
         let file =
             OpenOptions::new().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(&path)?;
-        // What the step left running may have replaced it since.
+        // Check again, because a background process may have replaced the file in the meantime.
         let meta = file.metadata()?;
         if !meta.is_file() {
             return Err(no_file());
@@ -260,10 +271,11 @@ impl Workspace {
         Ok(bytes)
     }
 
-    /// Empties what the agent writes for every job, and removes all else: secrets may be in it.
+    /// Truncates the reusable shared files and deletes all others, because they may contain
+    /// secrets.
     pub(super) fn forget_shared(&self, left: Left) -> io::Result<()> {
         let (spare, files) = (self.spare.lock().clone(), Dir::open(&self.root.join(FILES))?);
-        // One by one: where what was left stays, the first of it ends this.
+        // Iterate lazily, so that `StaleFiles::FailIfPresent` fails at the first stale file.
         for entry in fs::read_dir(files.path())? {
             let name = entry?.file_name();
             let path = files.path().join(&name);
@@ -285,7 +297,8 @@ impl Workspace {
     }
 }
 
-/// One with a second name is another file as well, and root may have given one away, or made it one that nobody can write to.
+/// Whether the file is safe to reuse. It must have no other hard link, and root must not have
+/// changed its owner or made it unwritable.
 fn can_be_used_again(about: &Statx) -> bool {
     FileType::from_raw_mode(about.stx_mode.into()).is_file()
         && about.stx_nlink == 1

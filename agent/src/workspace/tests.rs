@@ -1,4 +1,4 @@
-//! What a job finds in its folders, and where they are.
+//! Tests that a job's directories are clean, confined, and isolated from earlier jobs.
 
 use std::fs::File;
 
@@ -113,7 +113,7 @@ fn nobody_else_gets_into_the_folders_of_a_user_of_its_own() {
     let meta = fs::metadata(&root).unwrap();
     assert_eq!((meta.mode() & 0o7777, Some(meta.gid())), (0o710, some_user().map(|u| u.1)));
     job.put_shared("set_env", b"", true).unwrap();
-    // An earlier job kept these open, or opened them up to somebody.
+    // Simulate an earlier job that kept these files open or passed them to another process.
     let kept =
         [job.dir(), job.seen().temp.clone(), job.seen().home.clone(), job.shared_file("set_env")]
             .map(|path| (File::open(&path).unwrap(), path));
@@ -126,7 +126,7 @@ fn nobody_else_gets_into_the_folders_of_a_user_of_its_own() {
     }
 }
 
-/// One that every user may give files to.
+/// Returns the current user, who needs no privileges to become the owner of the test's files.
 fn some_user() -> Option<(u32, u32)> {
     Some((geteuid().as_raw(), getegid().as_raw()))
 }

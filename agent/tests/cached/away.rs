@@ -1,4 +1,4 @@
-//! Steps whose coordinator goes away, and comes back.
+//! Tests of cached steps during a coordinator outage.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -10,7 +10,8 @@ use tower::ServiceExt as _;
 use super::farm::{Farm, Step};
 use crate::blobs::cache_services;
 
-/// The blobs of `origin` for a new agent, whose call of this number nobody answers. Counts all of them.
+/// Creates an empty local store, and a client for `origin` whose call number `failing` fails. Also
+/// returns a counter of all calls.
 fn failing_once(
     farm: &Farm,
     origin: &Store,

@@ -1,4 +1,5 @@
-//! Steps that ask the coordinator who is to execute them.
+//! Tests of claims, with which the coordinator chooses one job to execute a step while other jobs
+//! wait for the result.
 
 use steading_proto::v1::claim_action_response::{Decision, Failed};
 
@@ -12,7 +13,7 @@ async fn who_is_granted_the_claim_says_what_came_of_it() {
         ("exit 1", "failed"),
         ("true", "failed"),
         (">out.txt; echo a=b >>$GITHUB_STATE", "abandoned"),
-        // Others have disks of their own.
+        // A full disk is specific to this agent, so the failure is not shared.
         ("echo more >/dev/full", "abandoned"),
     ] {
         let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);
@@ -39,7 +40,8 @@ async fn who_waited_gets_the_result_or_the_very_failure() {
     assert_eq!(waited.ran.effects.output, executed.ran.effects.output);
     assert_eq!(tree(&waited.workspace), tree(&executed.workspace));
 
-    // Told that it is published, and it is not: looks a few times, then executes.
+    // The coordinator reports a published result that does not exist. The step retries the lookup a
+    // few times and then executes.
     let published = || Decision::Published(Default::default());
     farm.coordinator(vec![published(), published(), published()]);
     assert!(farm.run(&Step::new(">out.txt")).await.ran.succeeded());

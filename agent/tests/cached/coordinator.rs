@@ -1,4 +1,4 @@
-//! A coordinator that decides claims by a script.
+//! A fake coordinator that answers claim requests from a scripted list of decisions.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,7 +9,7 @@ use steading_proto::v1::resolve_claim_request::Resolution;
 use steading_proto::v1::{self, ClaimActionResponse, ResolveClaimResponse};
 use tokio::sync::mpsc;
 
-/// What a scripted coordinator was told.
+/// Receives the claim resolutions sent to the fake coordinator.
 pub(crate) struct Coordinator {
     pub(crate) said: mpsc::Receiver<Resolution>,
     pub(crate) detail: String,
@@ -28,7 +28,7 @@ impl Coordinator {
     }
 }
 
-/// The coordinator's end of claims, as a script.
+/// The fake `Agents` service. It implements only the claim methods.
 pub(crate) struct Script {
     pub(crate) decisions: Mutex<VecDeque<Decision>>,
     pub(crate) say: mpsc::Sender<Resolution>,

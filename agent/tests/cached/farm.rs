@@ -1,4 +1,4 @@
-//! One agent's cached steps, without an agent.
+//! A test harness that runs cached steps without a full agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -36,18 +36,18 @@ pub(crate) struct Step {
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) secrets: BTreeMap<String, String>,
     pub(crate) spec: CacheSpec,
-    /// By their names in a tree.
+    /// File contents by path, with names encoded as in a CAS tree.
     pub(crate) files: BTreeMap<String, String>,
     pub(crate) executable: Vec<&'static str>,
     pub(crate) working_directory: String,
-    /// Files that a later step wrote than the checkout.
+    /// Files that a step after the checkout modified.
     pub(crate) later: Vec<&'static str>,
-    /// The job has a user of its own.
+    /// The job's dedicated user, if it has one.
     pub(crate) owner: Option<(u32, u32)>,
 }
 
 impl Step {
-    /// Reads `*.txt`, makes `out.txt`.
+    /// Creates a step whose inputs are `*.txt` and whose output is `out.txt`.
     pub(crate) fn new(script: &str) -> Self {
         Self {
             script: script.to_owned(),
@@ -92,7 +92,7 @@ pub(crate) struct Done {
     pub(crate) workspace: PathBuf,
 }
 
-/// What happens when a step's log says a word.
+/// A callback that runs when a given word appears in the step's log.
 type Event = Option<(&'static str, Box<dyn FnOnce() + Send>)>;
 
 pub(crate) struct Farm {
@@ -103,7 +103,7 @@ pub(crate) struct Farm {
     pub(crate) platform: Arc<Platform>,
     pub(crate) program: Vec<String>,
     pub(crate) cancel: CancellationToken,
-    /// The step is cancelled when its log says this.
+    /// Cancels the step when this text appears in its log.
     pub(crate) cancel_on: Option<&'static str>,
     event: Event,
     pub(crate) timeout: Option<Duration>,
@@ -113,7 +113,8 @@ pub(crate) struct Farm {
 }
 
 impl Farm {
-    /// None, and a word about it, where the machine has no namespaces.
+    /// Creates the harness. Returns `None` and records a skip if the machine does not support
+    /// namespaces.
     pub(crate) async fn new() -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let program = vec![env!("CARGO_BIN_EXE_steading-agent").to_owned()];
@@ -148,7 +149,7 @@ impl Farm {
         self.platform = Arc::new(Platform::new(memos(), path_env(path)));
     }
 
-    /// From now on claims are decided like this, one after the other.
+    /// Installs a fake coordinator that answers claim requests with `decisions`, in order.
     pub(crate) fn coordinator(&mut self, decisions: Vec<Decision>) -> Coordinator {
         let (near, far) = tokio::io::duplex(64 << 10);
         let (say, said) = mpsc::channel(8);
@@ -171,7 +172,7 @@ impl Farm {
         Coordinator { said, detail: String::new() }
     }
 
-    /// Once, when the log of the next step says this.
+    /// Runs `happens` once, when `word` appears in the next step's log.
     pub(crate) fn when(&mut self, word: &'static str, happens: impl FnOnce() + Send + 'static) {
         self.event = Some((word, Box::new(happens)));
     }
@@ -180,7 +181,7 @@ impl Farm {
         self.try_run(step).await.unwrap()
     }
 
-    /// Every run has a workspace of its own.
+    /// Runs `step` in a new workspace.
     pub(crate) async fn try_run(&mut self, step: &Step) -> Result<Done, CachedError> {
         self.runs += 1;
         let root = self.dir.path().join(format!("slot{}", self.runs));
@@ -220,7 +221,7 @@ impl Farm {
         let (of_the_runner, env): (Vec<_>, _) =
             step.env.clone().into_iter().partition(|(name, _)| is_runners(name));
         let request = Request {
-            // Of this test alone.
+            // A name that is unique to this test.
             name: self.dir.path().display().to_string(),
             spec: step.spec.clone(),
             script: step.script.clone(),
@@ -247,7 +248,7 @@ impl Farm {
         Ok(Done { ran, log: String::from_utf8(log.bytes).unwrap(), workspace })
     }
 
-    /// Looks into all that is stored, where something is found that was put there on purpose.
+    /// Asserts that no stored file contains `secret`. A canary blob proves that the search works.
     pub(crate) fn assert_stores_lack(&self, secret: &str) {
         let canary = b"put there to be found";
         self.blobs.local().unwrap().put(DigestFunction::Blake3, canary).unwrap();
@@ -307,7 +308,8 @@ impl OutputSink for Log {
     }
 }
 
-/// Those that `stead` has in other tests, too: to read the machine's tools takes long.
+/// Returns the directory of tool digests that all tests share, because hashing the machine's tools
+/// is slow.
 pub(crate) fn memos() -> PathBuf {
     steading_agent::cached::platform::memo_dir(Path::new(env!("CARGO_TARGET_TMPDIR")))
 }
@@ -316,7 +318,7 @@ pub(crate) fn path_env(path: &str) -> BTreeMap<String, String> {
     BTreeMap::from([("PATH".to_owned(), path.to_owned())])
 }
 
-/// Every file of a folder with mode and content.
+/// Returns the mode and content of every file under `dir`.
 pub(crate) fn tree(dir: &Path) -> BTreeMap<String, (u32, String)> {
     let mut found = BTreeMap::new();
     let mut open = vec![dir.to_owned()];
@@ -339,7 +341,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// As a checkout does: one time for all.
+/// Gives all files the same modification time, as a checkout does.
 fn date(dir: &Path, time: SystemTime) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         if entry.path().is_dir() {
@@ -349,13 +351,14 @@ fn date(dir: &Path, time: SystemTime) {
     }
 }
 
-/// Temporary folders are private; what tests put there as tools must be reachable.
+/// Makes a path accessible to all users. Temporary directories are private, but test tools must be
+/// reachable.
 pub(crate) fn open(dir: &Path) {
     fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// A folder that all users get into, and not in `/tmp`, where jobs have their own. None, and said,
-/// where there is no such place.
+/// Creates a directory that all users can reach, outside `/tmp` because jobs have a private `/tmp`.
+/// Returns `None` and records a skip if that is not possible.
 pub(crate) fn open_place() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     if ["/tmp", "/var/tmp"].iter().any(|it| dir.path().starts_with(it)) {

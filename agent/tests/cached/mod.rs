@@ -1,4 +1,5 @@
-//! Cached steps from the key to the workspace: real store, real supervisor, real sandbox.
+//! Tests of the step cache, from key computation to restored outputs, with a real store, supervisor
+//! and sandbox.
 
 mod away;
 mod claims;
@@ -50,7 +51,8 @@ async fn tools_show_a_job_nothing_that_its_user_cannot_reach() {
     let Some(mut farm) = Farm::new().await else { return };
     let Some(dir) = farm::open_place() else { return };
     let root = dir.path().to_owned();
-    // Open itself, in a folder that is not: as what lies in root's home, or in another job's.
+    // A world-readable tool inside a private directory, like a tool in root's or another job's
+    // home.
     for folder in ["private/closed", "h"] {
         fs::create_dir_all(root.join(folder)).unwrap();
         fs::write(root.join(folder).join("hi"), "#!/bin/sh\necho hi from there\n").unwrap();
@@ -76,7 +78,7 @@ async fn tools_show_a_job_nothing_that_its_user_cannot_reach() {
         .with(|step| step.spec.tools = vec![root.join("private/closed").display().to_string()]);
     let error = farm.try_run(&tool).await.unwrap_err();
     assert!(error.to_string().contains("the job's user cannot access"), "{error}");
-    // Nor by a link of its making into what jobs have to themselves.
+    // A symlink that the job created must not expose paths that are private to each job either.
     for (link, target) in [(root.join("limits"), "/proc/self/limits"), (root.join("all"), "/")] {
         std::os::unix::fs::symlink(target, &link).unwrap();
         let linked = step("true >out.txt", "h")
@@ -84,7 +86,7 @@ async fn tools_show_a_job_nothing_that_its_user_cannot_reach() {
         let error = farm.try_run(&linked).await.unwrap_err();
         assert!(error.to_string().contains("the job's user cannot access"), "{error}");
     }
-    // A person's own jobs see what the person sees.
+    // A job that runs as the developer can access everything that the developer can.
     let ran = farm.run(&tool.with(|step| step.owner = None)).await;
     assert!(ran.ran.succeeded(), "{ran:?}");
 }
@@ -252,7 +254,7 @@ async fn state_and_masked_values_are_used_but_not_kept() {
 #[tokio::test]
 async fn a_variable_with_a_secret_is_left_out_unless_the_step_names_it() {
     let Some(mut farm) = Farm::new().await else { return };
-    // As `::add-mask::` and GITHUB_ENV do: only the value is known.
+    // As with `::add-mask::` and `GITHUB_ENV`, the secret has a value but no name.
     let mut step = Step::new("env | grep -c 'hunter[2]2' >out.txt || true").with(|step| {
         step.secret("", "hunter22");
         step.env("T", "Bearer hunter22");
@@ -411,7 +413,7 @@ async fn a_tool_that_a_step_does_not_see_is_named() {
         fs::set_permissions(home.join(program), fs::Permissions::from_mode(0o755)).unwrap();
     }
     farm.platform(&format!("{}:/usr/bin:/bin", home.display()));
-    // Assembled, so that the step does not name it.
+    // Assemble the tool's name at run time, so that the script does not contain it.
     let mut step = Step::new(">out.txt; t=to; ${t}ol");
     let done = farm.run(&step).await;
     assert_eq!(done.ran.exit.code, Some(127));
@@ -442,9 +444,9 @@ async fn without_namespaces_the_step_runs_and_its_result_is_not_kept_unless_aske
         Step::new("cat a.txt >out.txt; ls; rm a.txt; echo W=$GITHUB_WORKSPACE >>$GITHUB_ENV")
             .with(|step| step.file("hidden.md", "x"));
     let enforced = farm.run(&step).await;
-    // A program that cannot make a sandbox, whatever the kernel could.
+    // Use a binary that cannot create a sandbox, whatever the kernel supports.
     farm.program = vec!["/bin/false".into()];
-    // It knows the machine's tools, and not what was found out about its kernel.
+    // Copy the cached tool digests, but not the cached results of kernel probes.
     let own = farm.dir.path().join("fp");
     fs::create_dir(&own).unwrap();
     for memo in fs::read_dir(farm::memos()).unwrap().flatten() {

@@ -1,4 +1,4 @@
-//! Steps on an agent whose disk is nearly full.
+//! Tests of cached steps on an agent whose disk is nearly full.
 
 use super::farm::{Farm, Step};
 

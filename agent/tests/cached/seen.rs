@@ -1,4 +1,4 @@
-//! What a cached step sees is what its key covers.
+//! Tests that a step's cache key covers everything that the step can observe.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -12,7 +12,7 @@ use steading_proto::reapi;
 
 use super::farm::{Farm, Step, open, tree};
 
-/// Made anew for every sandbox, and equal in all of them.
+/// Paths that are generated for each sandbox and are identical in all sandboxes.
 const CONSTANT: [&str; 9] = [
     "/dev/",
     "/etc/group",
@@ -30,7 +30,8 @@ async fn every_file_in_the_sandbox_is_in_the_key() {
     let Some(mut farm) = Farm::new().await else { return };
     let tools = farm.tools(&[("bin/hello", "echo hello"), ("lib/deep/data", "1")]);
     farm.platform(&format!("{}/bin:/usr/bin:/bin", tools.display()));
-    // A folder is enough for all that is in it, and `/usr` has many. Some may be closed.
+    // Do not descend into `/usr`, which is large and is covered as a whole. Ignore unreadable
+    // directories.
     let step = Step::new(
         ": hello; find / -path /proc -prune -o -path /usr -print -prune -o ! -type d -print >out.txt 2>/dev/null || :",
     )
@@ -45,7 +46,7 @@ async fn every_file_in_the_sandbox_is_in_the_key() {
     assert!(seen.contains("/bin/hello") && seen.contains("/lib/deep/data"), "{seen}");
     for file in seen.lines() {
         let constant = CONSTANT.iter().any(|known| file.starts_with(known));
-        // A link of the root itself, as `/bin` is one: where it leads is covered.
+        // For a top-level symlink such as `/bin`, the key covers the target.
         let link = Path::new(file).parent() == Some(Path::new("/")) && Path::new(file).is_symlink();
         let is = covered.iter().any(|path| Path::new(file).starts_with(path));
         assert!(constant || link || is, "`{file}` is seen and in no key: {covered:?}");
@@ -111,7 +112,8 @@ async fn nobody_answers_a_step_from_outside() {
     assert!(done.ran.succeeded(), "{done:?}");
 }
 
-/// They are the user's or the session's, so another job would read what this one leaves there.
+/// Keyrings belong to the user or the session, so another job could read what this step stores in
+/// them.
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
 async fn a_step_has_no_keyrings() {
@@ -128,8 +130,8 @@ async fn a_result_belongs_to_the_tools_that_its_key_names() {
     farm.platform(&format!("{}:/usr/bin:/bin", dir.display()));
     let step = Step::new("echo started; read -t 60 line <go.txt || true; tool >out.txt")
         .with(|step| step.file("go.txt", ""));
-    // Somebody installs another one as soon as the step has begun: in its place, as installers
-    // do, for the step may be at the old one just then.
+    // Replace the tool as soon as the step starts. Use a rename, as installers do, because the step
+    // may be executing the old file.
     let other = farm.tools(&[("tool", "echo two")]);
     let installed = (other.join("tool"), dir.join("tool"));
     farm.when("started", move || fs::rename(&installed.0, &installed.1).unwrap());
@@ -237,7 +239,7 @@ async fn people_are_told_why_a_step_runs_again() {
 }
 
 impl Farm {
-    /// Programs and files that everybody may use, in a new folder.
+    /// Creates a directory of world-readable programs and data files.
     pub(crate) fn tools(&mut self, files: &[(&str, &str)]) -> PathBuf {
         open(self.dir.path());
         self.runs += 1;

@@ -1,4 +1,4 @@
-//! How an agent leaves, and how it becomes empty.
+//! Tests of how an agent handles preemption, shutdown and drain requests.
 
 use super::*;
 
@@ -8,13 +8,13 @@ async fn after_a_notice_what_was_not_started_goes_back_first_and_what_ends_in_ti
     farm.hello(&[]).await;
     farm.run(1, &["echo on >> MARK; while [ ! -e GO ]; do sleep 0.01; done"]).await;
     farm.until_marked().await;
-    // There is one slot: this one waits.
+    // The agent has one slot, so this job waits.
     farm.run(2, &["true"]).await;
     std::fs::write(farm.dir.path().join("notice"), "").unwrap();
     let back = farm.handed_back().await;
     assert_eq!(back.unstarted, [lease(2)]);
     assert!(back.preempted && back.window_ms == Some(30_000));
-    // Nothing more is taken.
+    // The agent declines further offers.
     farm.offer(3, &["true"]).await;
     let Event::Said(Said::Decline(declined)) =
         farm.event(|event| matches!(event, Event::Said(Said::Decline(_)))).await
@@ -60,7 +60,7 @@ async fn an_agent_that_is_to_be_empty_stays_and_works_again_when_it_may() {
 }
 
 impl Farm {
-    /// Drains it by force, and answers how the attempt is reported.
+    /// Drains the agent with an immediate deadline, and returns the attempt's report.
     async fn drained(&mut self) -> v1::CompleteAttemptRequest {
         self.say(Say::Empty(v1::Empty { wanted: true, left_ms: Some(0) })).await;
         match self.event(|it| matches!(it, Event::Completed(_) | Event::Released(_))).await {
@@ -73,7 +73,7 @@ impl Farm {
 #[tokio::test]
 async fn a_job_whose_steps_have_all_passed_is_not_given_back() {
     let mut farm = Farm::start().await;
-    // So its report waits for a while.
+    // Without log acknowledgements, the job's report is delayed.
     farm.known.lock().unwrap().acknowledges_no_log = true;
     farm.hello(&[]).await;
     farm.run(1, &["echo published; sleep 1000 & echo $! >> MARK"]).await;

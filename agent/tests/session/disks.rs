@@ -1,11 +1,11 @@
-//! What an agent does about the disk that it keeps everything on.
+//! Tests of how an agent handles a full or missing disk.
 
 use steading_capabilities::skip;
 
 use super::places::is_root;
 use super::*;
 
-/// Of the small disk, as `mount` wants it.
+/// The `mount` option that sets the size of the test disk.
 const SIZE: &str = "size=64m";
 
 #[tokio::test]
@@ -20,7 +20,7 @@ async fn a_job_that_fills_its_agents_disk_ends_and_so_does_its_neighbour() {
     farm.until_marked().await;
     let fill = "head -c 1G /dev/zero > big || echo full; touch GO";
     farm.run_beside(2, &[1], &[fill, "echo more"]).await;
-    // Whoever is first.
+    // The jobs may finish in either order.
     let reports = [farm.completed().await, farm.completed().await];
     for report in reports {
         let job = report.lease.unwrap().job_id;
@@ -29,7 +29,7 @@ async fn a_job_that_fills_its_agents_disk_ends_and_so_does_its_neighbour() {
     }
     assert_eq!(farm.log_of(1, 3), "three\n");
     assert!(farm.log(2).contains("No space left on device"), "{}", farm.log(2));
-    // There is room again.
+    // The space has been freed.
     farm.run(3, &["head -c 40M /dev/zero > some"]).await;
     assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success);
     farm.stop().await;
@@ -43,7 +43,7 @@ async fn a_job_that_failed_for_what_another_one_wrote_is_tried_again_though_that
     let Some((mut farm, _disk)) = on_a_small_disk(0).await else { return };
     farm.hello(&[]).await;
     let wait = "while [ ! -e GO1 ]; do sleep 0.01; done";
-    // It has more than what would be room enough.
+    // The job uses enough space to be a plausible culprit itself.
     let has = "head -c 10M /dev/zero > own";
     let write = format!("{has}; echo on >> MARK; {wait}; head -c 1M /dev/zero > small");
     let goes_on = "touch GO2; while [ ! -e GO3 ]; do sleep 0.01; done";
@@ -138,7 +138,8 @@ impl Drop for Unmount {
     }
 }
 
-/// A farm whose agent has two slots on a disk of its own, of which so many bytes are taken.
+/// Starts a farm whose agent has two slots on a small dedicated disk, on which `taken` bytes are
+/// already used.
 async fn on_a_small_disk(taken: usize) -> Option<(Farm, Unmount)> {
     let disk = tempfile::tempdir().unwrap().keep();
     let mount = ["-t", "tmpfs", "-o", SIZE, "none"];
@@ -157,14 +158,15 @@ async fn on_a_small_disk(taken: usize) -> Option<(Farm, Unmount)> {
 }
 
 impl Farm {
-    /// Runs a job while the agent holds others.
+    /// Runs a job while the agent also holds the jobs in `held`.
     async fn run_beside(&mut self, job: u64, held: &[u64], scripts: &[&str]) {
         self.offer(job, scripts).await;
         let sequence = self.accepted(job).await;
         self.acknowledge(sequence, &[held, &[job]].concat()).await;
     }
 
-    /// Offers a job: the sequence of the accept, or why it is declined.
+    /// Offers a job. Returns the sequence number of its acceptance, or the reason why it was
+    /// declined.
     async fn answer(&mut self, job: u64) -> Result<u64, String> {
         self.offer(job, &["true"]).await;
         let answer =

@@ -1,4 +1,4 @@
-//! How an agent finds the coordinator that leads.
+//! Tests of how an agent finds the leader and fails over to a new one.
 
 use steading_proto::leader::not_leader;
 
@@ -18,10 +18,10 @@ async fn an_agent_moves_to_a_new_leader_with_what_it_runs() {
     let (leases, refused) = (vec![lease(1)], Vec::new());
     old.say(Say::Renewed(v1::Renewed { sequence, leases, refused })).await;
 
-    // The old one is stopped: its connections stay open, and say nothing.
+    // Simulate a suspended old leader, whose connections stay open but silent.
     new.leads(2);
     assert_eq!(new.hello().await, [lease(1)]);
-    // What it says afterwards of its own term is not believed.
+    // The agent ignores the old leader's later claim to its old term.
     old.leads(1);
     new.say(Say::Welcome(v1::Welcome { leases: vec![lease(1)], ..<_>::default() })).await;
     std::fs::write(&go, "").unwrap();
@@ -65,7 +65,7 @@ async fn the_only_coordinator_may_answer_late_and_is_asked_anew_in_the_end() {
     stop(&mut agent).await;
 }
 
-/// One of several coordinators.
+/// One of several fake coordinators.
 struct Peer {
     endpoint: String,
     events: mpsc::Receiver<Event>,
@@ -113,7 +113,7 @@ impl Peer {
         .await;
     }
 
-    /// What it holds that says hello.
+    /// Waits for the agent's hello, and returns the leases that it lists.
     async fn hello(&mut self) -> Vec<v1::Lease> {
         match self.event().await {
             Event::Said(Said::Hello(hello)) => hello.running,
@@ -128,7 +128,7 @@ impl Peer {
         }
     }
 
-    /// The next event; renewals and progress are passed over.
+    /// Waits for the next event, skipping renewals and progress.
     async fn event(&mut self) -> Event {
         let next = async {
             loop {

@@ -1,4 +1,4 @@
-//! Stories of an agent and a coordinator that says what the story wants.
+//! A test harness that runs a real agent against a scripted coordinator.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use tokio_stream::{Stream, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Longest that a test waits for something that must happen.
+/// Timeout for an event that must happen.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 mod departures;
@@ -36,7 +36,7 @@ mod stories;
 
 use steps::{lease, leases, run_step, spec, text, uses};
 
-/// What the agent did.
+/// A message or call from the agent.
 #[derive(Debug)]
 enum Event {
     Said(Said),
@@ -45,19 +45,19 @@ enum Event {
     Released(v1::ReleaseLeaseRequest),
 }
 
-/// What the coordinator knows.
+/// The fake coordinator's state.
 #[derive(Debug, Default)]
 struct Known {
-    /// Of the current session; none breaks it.
+    /// The sender of the current session. Setting this to `None` breaks the session.
     session: Option<mpsc::Sender<Result<v1::CoordinatorMessage, Status>>>,
     logs: BTreeMap<(u64, u32), Vec<u8>>,
     acknowledges_no_log: bool,
     artifacts: Vec<v1::Artifact>,
-    /// What it says of who leads.
+    /// The leadership announcement that the coordinator sends.
     leadership: watch::Sender<v1::Leadership>,
-    /// How it answers who wants a session.
+    /// If set, the error with which the coordinator rejects sessions.
     refusal: Option<Status>,
-    /// What serves its streams.
+    /// The tasks that serve the coordinator's streams.
     tasks: JoinSet<()>,
 }
 
@@ -90,7 +90,8 @@ impl Agents for Coordinator {
         let (events, mut said) = (self.events.clone(), request.into_inner());
         known.tasks.spawn(async move {
             while let Some(Ok(message)) = said.next().await {
-                // Or the agent would give the session up, in a story that takes its time.
+                // Answer renewals automatically, or the agent would drop the session during a slow
+                // test.
                 if let (Some(Said::Renew(it)), Some(back)) = (&message.message, back.upgrade()) {
                     let (sequence, leases, refused) = (it.sequence, it.leases.clone(), vec![]);
                     let message = Some(Say::Renewed(v1::Renewed { sequence, leases, refused }));
@@ -231,7 +232,7 @@ impl Agents for Coordinator {
     }
 }
 
-/// One coordinator and one agent.
+/// One fake coordinator and one real agent.
 struct Farm {
     dir: TempDir,
     config: Config,
@@ -255,7 +256,8 @@ impl Farm {
 
     async fn start_with(change: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // Others pass through; temporary folders are closed by themselves.
+        // Temporary directories are private by default, but job users must be able to traverse this
+        // one.
         let open = std::os::unix::fs::PermissionsExt::from_mode(0o711);
         std::fs::set_permissions(dir.path(), open).unwrap();
         let options = StoreOptions { bytes_max: 1 << 30, durable: false };
@@ -302,7 +304,8 @@ impl Farm {
         Cluster::new(vec![endpoint], dial(None, false)).unwrap()
     }
 
-    /// Welcomes the agent as holding these jobs. The first hello is heard by `start`.
+    /// Sends a welcome that lists `jobs` as held. If there are any, first checks the agent's new
+    /// hello; `start` has consumed the initial one.
     async fn hello(&mut self, jobs: &[u64]) {
         if !jobs.is_empty() {
             assert_eq!(self.said_hello().await, leases(jobs));
@@ -327,7 +330,8 @@ impl Farm {
             step.id = format!("s{index}");
             if let StepKind::Run { script, .. } = &mut step.kind {
                 let path = |name| self.dir.path().join(name).display().to_string();
-                // Only where a word begins: a temporary folder may be called `.tmpGOx`.
+                // Replace placeholders only at the start of a word, because a temporary directory
+                // may be named `.tmpGOx`.
                 let words = script.value.split_inclusive(|it: char| !it.is_alphanumeric());
                 let filled = words.map(|word| {
                     let fill = |(key, name)| Some(path(name) + word.strip_prefix(key)?);
@@ -348,7 +352,7 @@ impl Farm {
         .await;
     }
 
-    /// The sequence of the accept.
+    /// Waits for the agent to accept `job`, and returns the message's sequence number.
     async fn accepted(&mut self, job: u64) -> u64 {
         match self.event(|event| matches!(event, Event::Said(Said::Accept(_)))).await {
             Event::Said(Said::Accept(accept)) => {
@@ -411,7 +415,8 @@ impl Farm {
         self.known.lock().unwrap().session = None;
     }
 
-    /// The next event of this kind; renewals and progress on the way are passed over.
+    /// Waits for the next event that matches `wanted`, skipping routine messages such as renewals
+    /// and progress.
     async fn event(&mut self, wanted: impl Fn(&Event) -> bool) -> Event {
         let next = async {
             loop {
@@ -435,7 +440,7 @@ impl Farm {
         self.dir.path().join("mark")
     }
 
-    /// What the job wrote to its mark.
+    /// Waits until the job has written a line to its marker file, and returns the text.
     async fn until_marked(&self) -> String {
         let mut ticks = tokio::time::interval(Duration::from_millis(5));
         let wait = async {

@@ -1,4 +1,4 @@
-//! What jobs see of the machine, and what they leave to each other.
+//! Tests of what jobs can see of the machine and of earlier jobs.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -28,7 +28,7 @@ async fn a_job_finds_nothing_that_another_left_outside_of_its_workspace() {
     for at in ["/tmp", "/var/tmp", "/dev/shm"] {
         assert!(!PathBuf::from(at).join(&name).exists(), "{at} is the machine's");
     }
-    // The same slot, and so the same user.
+    // The second job runs in the same slot, and therefore as the same user.
     let look = "ls -A /dev/shm /var/tmp; ls -A /tmp | grep steading-test || true; ipcs -m | grep runner || id -u";
     farm.run(2, &[look]).await;
     assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success, "{}", farm.log(2));
@@ -50,7 +50,7 @@ async fn a_step_may_remove_or_replace_the_files_that_it_writes_and_no_others() {
     assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success, "{}", farm.log(1));
     assert_eq!([farm.log(1), farm.log_of(1, 1)], ["kept\n", "2 /new runner\n"]);
 
-    // The agent reads nothing in a step's place.
+    // The agent does not follow a symlink that replaces a command file.
     let links = run_step("echo V=3 >v; ln -sf $PWD/v $GITHUB_ENV");
     let next =
         StepSpec { condition: Some(text("always()")), ..run_step("echo $V ${GITHUB_ENV##*/}") };
@@ -59,7 +59,8 @@ async fn a_step_may_remove_or_replace_the_files_that_it_writes_and_no_others() {
     assert!(report.message.contains("with something other than a regular file"), "{report:?}");
     assert_eq!(farm.log_of(2, 1), "set_env_1\n");
 
-    // Nor does it clear a tree away while other jobs wait.
+    // The agent does not delete a directory tree that blocks a command file, because that could
+    // delay other jobs.
     let last = StepSpec { condition: Some(text("always()")), ..run_step("echo tidied") };
     farm.run_steps(3, vec![run_step("mkdir -p ${GITHUB_ENV%0}1/tree"), run_step("true"), last])
         .await;
@@ -97,8 +98,8 @@ async fn a_job_with_a_cached_step_sees_the_same_paths_everywhere() {
         assert_eq!(farm.log_of(1, 1), "x\n");
         assert!(!PathBuf::from("/runner/work").exists() && !PathBuf::from("/runner").exists());
 
-        // One that has neither such a step nor a home of its own sees the machine's paths, and so does
-        // one that needs them.
+        // A job sees the machine's real paths if it has neither a cached step nor its own home, or
+        // if it mentions a program such as `sudo`.
         let mut others = vec![vec![run_step(if own { "pwd # sudo" } else { "pwd" })]];
         others.extend((!own).then(|| vec![run_step("pwd # sudo"), never_cached()]));
         for (job, steps) in (2..).zip(others) {
@@ -117,7 +118,7 @@ async fn a_job_may_remove_its_workspace_and_make_it_again() {
     for user in others.into_iter().chain([RunAs::SelfUser]) {
         let mut farm = Farm::start_as(user).await;
         farm.hello(&[]).await;
-        // Not in /tmp, of which some jobs have their own.
+        // Avoid `/tmp` if possible, because some jobs have a private one.
         let place = if is_root() { "/var/lib" } else { "/tmp" };
         let other = tempfile::Builder::new().prefix("other").tempdir_in(place).unwrap();
         std::fs::set_permissions(other.path(), Permissions::from_mode(0o755)).unwrap();
@@ -136,7 +137,8 @@ async fn a_job_may_remove_its_workspace_and_make_it_again() {
         assert_eq!(report.conclusion(), v1::Conclusion::Success, "{}", report.message);
         assert_eq!(farm.log_of(1, 1) + &farm.log_of(1, 2), "new\n");
 
-        // What the job puts there instead leads the agent to nothing that the job may not read.
+        // Replacing the workspace with a symlink must not make the agent upload files that the job
+        // cannot read.
         let other = other.path();
         let link =
             format!("cd /; rm -r $GITHUB_WORKSPACE; ln -s {} $GITHUB_WORKSPACE", other.display());
@@ -188,7 +190,7 @@ async fn an_artifact_has_nothing_that_its_job_may_not_read() {
     }
     let mut farm = Farm::start_as(RunAs::PerSlotUid { base: 66_000 }).await;
     farm.hello(&[]).await;
-    // Jobs have a /tmp of their own.
+    // Use `/var/lib`, because jobs have a private `/tmp`.
     let machine = tempfile::Builder::new().prefix("theirs").tempdir_in("/var/lib").unwrap();
     let theirs = machine.path().to_owned();
     std::fs::set_permissions(&theirs, Permissions::from_mode(0o755)).unwrap();
@@ -196,7 +198,7 @@ async fn an_artifact_has_nothing_that_its_job_may_not_read() {
         std::fs::write(theirs.join(name), name).unwrap();
         std::fs::set_permissions(theirs.join(name), Permissions::from_mode(mode)).unwrap();
     }
-    // Listed and not entered.
+    // A directory that other users can list but not traverse.
     std::fs::create_dir(theirs.join("listed")).unwrap();
     std::fs::write(theirs.join("listed/f"), "").unwrap();
     std::fs::set_permissions(theirs.join("listed"), Permissions::from_mode(0o744)).unwrap();
@@ -334,7 +336,7 @@ async fn what_a_job_mounted_is_gone_and_what_is_behind_it_stays() {
 async fn an_attempt_that_panics_gives_back_its_lease_and_its_slot() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
-    // Everything here runs on this one thread.
+    // A thread-local subscriber is enough, because the whole test runs on one thread.
     let panics = tracing::subscriber::set_default(Panics);
     farm.run(1, &["(sleep 1000 >/dev/null 2>&1 & echo $! >> MARK)"]).await;
     let released = farm.released().await;
@@ -350,7 +352,7 @@ async fn an_attempt_that_panics_gives_back_its_lease_and_its_slot() {
     farm.stop().await;
 }
 
-/// Panics where an attempt tells what it killed.
+/// A tracing subscriber that panics when an attempt logs the processes that it killed.
 struct Panics;
 
 impl tracing::Subscriber for Panics {
@@ -402,13 +404,13 @@ async fn what_was_made_or_mounted_on_the_machine_the_next_job_sees() {
     if !has_user_namespaces() {
         return;
     }
-    // Not below `/tmp`, where other tests make names all the time.
+    // Keep the second directory out of `/tmp`, where other tests constantly create entries.
     let dirs = [tempfile::tempdir(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))];
     let dirs = dirs.map(Result::unwrap);
     let [job, machine] = dirs.each_ref().map(|dir| dir.path().to_owned());
     let folders = vec![(job.clone(), machine.join("missing"))];
     let view = Some(steading_agent::View { job, folders, ..Default::default() });
-    // A machine of the test's own, as far as mounts go.
+    // Run the supervisor in its own mount namespace, which acts as the machine.
     let program = ["unshare", "--map-root-user", "--mount", env!("CARGO_BIN_EXE_steading-agent")];
     let mut supervisor =
         Supervisor::start(&program.map(str::to_owned), &[], &Default::default()).unwrap();
@@ -427,7 +429,7 @@ async fn what_was_made_or_mounted_on_the_machine_the_next_job_sees() {
     }
 }
 
-/// A cached step that is skipped: it decides what the others see.
+/// Returns a cached step that is always skipped. Its presence gives the job the constant paths.
 fn never_cached() -> StepSpec {
     let cache = Some(CacheSpec::default());
     StepSpec { cache, condition: Some(text("false")), ..run_step("true") }

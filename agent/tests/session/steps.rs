@@ -1,4 +1,4 @@
-//! What the stories offer.
+//! Builds the leases and job specifications that the session tests offer.
 
 use steading_pipeline::job::{DIALECT, JobSpec, StepSpec};
 use steading_proto::v1;

@@ -1,4 +1,4 @@
-//! What an agent does on its session, and when its session breaks.
+//! Tests of a job's lifecycle over a session, including cancellation, revocation and reconnection.
 
 use steading_capabilities::skip;
 
@@ -143,7 +143,7 @@ async fn a_job_of_another_user_owns_its_workspace_and_nothing_of_the_agents() {
     let report = farm.completed().await;
     assert_eq!(report.conclusion(), v1::Conclusion::Success, "{}\n{}", report.message, farm.log(1));
     assert_eq!(farm.log(1), "61000\nhidden\nclosed\n1\n");
-    // Nor does the agent read it for the job.
+    // The agent does not read the file on the job's behalf either.
     let links = format!("ln -sf {}/secret $GITHUB_ENV", farm.dir.path().display());
     let tells = StepSpec { condition: Some(text("always()")), ..run_step("echo ${leak-none}") };
     farm.run_steps(2, vec![run_step(&links), tells]).await;

@@ -1,4 +1,5 @@
-//! A layer of 20,000 small files in a bucket that takes 30 ms a request.
+//! Measures uploads and cache hits for a tree of 20,000 small files, in an S3 bucket with 30 ms of
+//! latency per request.
 
 use std::path::Path;
 use std::process::Command;
@@ -26,7 +27,8 @@ const LATENCY: Duration = Duration::from_millis(30);
 const PROJECT: &str = "default";
 const SCOPE: &str = "default/own/bench";
 
-/// `url`: `http://HOST:PORT/BUCKET` of an S3 server; who we are there is in the environment.
+/// Runs the benchmark against the S3 bucket at `url` (`http://HOST:PORT/BUCKET`). Credentials come
+/// from the environment.
 pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::Result<()> {
     let parts = url.strip_prefix("http://").and_then(|it| it.split_once('/'));
     let (server, bucket) = parts.context("--bucket is http://HOST:PORT/BUCKET")?;
@@ -72,7 +74,8 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::
     }
     drop(running);
 
-    // One that remembers nothing and has no copy, as a new leader.
+    // Restart the coordinator without its local cache, to measure hits as a new leader would serve
+    // them.
     std::fs::remove_dir_all(scratch.join("in-bucket/cas"))?;
     let _running = coordinator()?;
     let actions = Actions::remote(connect(socket).await?);
@@ -99,7 +102,7 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::
     Ok(())
 }
 
-/// Passes connections on, and holds back the beginning of each answer.
+/// Proxies TCP connections to `server` and delays each HTTP response by `LATENCY`.
 async fn delay(listener: TcpListener, server: String) -> std::io::Result<()> {
     let mut connections = JoinSet::new();
     loop {

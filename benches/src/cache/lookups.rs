@@ -1,4 +1,5 @@
-//! One REAPI client at a door of the farm, and in turns at other servers of the protocol.
+//! Measures the REAPI lookup throughput of the farm's cache proxy, and of other REAPI servers for
+//! comparison.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,7 +23,7 @@ use crate::farm::{connect, process};
 use crate::report;
 
 const ACTIONS: usize = 500;
-/// An action has an output of each of these sizes.
+/// Output sizes. Every action has one output of each size.
 const OUTPUT_BYTES: [usize; 3] = [500, 8_000, 120_000];
 const AT_ONCE: usize = 32;
 const ROUNDS: usize = 5;
@@ -34,7 +35,8 @@ struct Server {
     instance: String,
 }
 
-/// `others`: each `NAME=http://HOST:PORT`, with the instance `bench`.
+/// Runs the benchmark. Each entry of `others` is a server to compare with, as
+/// `NAME=http://HOST:PORT`, and must serve the instance name `bench`.
 pub(crate) async fn measure(stead: &Path, scratch: &Path, others: &[String]) -> anyhow::Result<()> {
     let home = tempfile::tempdir()?;
     let farm = format!("unix:{}/s", home.path().display());
@@ -117,7 +119,7 @@ impl Server {
         Ok(())
     }
 
-    /// Actions a second.
+    /// Measures lookup throughput, in actions per second.
     async fn rate(&self, reads: bool) -> anyhow::Result<f64> {
         let (began, mut askers) = (Instant::now(), JoinSet::new());
         for asker in 0..AT_ONCE {
@@ -135,7 +137,8 @@ impl Server {
         Ok(done as f64 / began.elapsed().as_secs_f64())
     }
 
-    /// Looks an action up. `reads`: then asks whether its outputs are there, and reads them as Bazel does.
+    /// Looks up an action result. If `reads` is set, also checks that the outputs exist and
+    /// downloads them, as Bazel does.
     async fn ask(&self, number: usize, reads: bool) -> anyhow::Result<()> {
         let (instance_name, action_digest) = (self.instance.clone(), digest(&action(number)));
         let get = reapi::GetActionResultRequest { instance_name, action_digest, ..<_>::default() };

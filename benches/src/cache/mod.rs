@@ -1,4 +1,5 @@
-//! The cache of a farm: in a bucket, between agents, and beside other servers of its protocol.
+//! Cache benchmarks: object store latency, transfers between agents, REAPI lookups and step cache
+//! hits.
 
 pub(crate) mod bucket;
 pub(crate) mod lookups;
@@ -14,10 +15,10 @@ use steading_cas::{Store, StoreOptions};
 
 const FILES_PER_FOLDER: usize = 100;
 
-/// How long a process may take to say what is waited for.
+/// Timeout for an expected line to appear in a process's log.
 const SAY_MAX: Duration = Duration::from_secs(60);
 
-/// So many files of so many bytes, all different and not to be compressed.
+/// Creates `files` distinct, incompressible files of `bytes` bytes each.
 fn make_tree(dir: &Path, files: usize, bytes: usize) -> anyhow::Result<()> {
     let mut state = std::time::UNIX_EPOCH.elapsed()?.as_nanos() as u64;
     let mut content = vec![0; bytes];
@@ -33,12 +34,12 @@ fn make_tree(dir: &Path, files: usize, bytes: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// As an agent has one.
+/// Opens a blob store that, like an agent's store, does not sync its writes.
 fn store(dir: &Path) -> anyhow::Result<Store> {
     Ok(Store::open(dir, StoreOptions { bytes_max: 100 << 30, durable: false })?)
 }
 
-/// What follows these words in the log of a process, up to the end of their line, once it is there.
+/// Waits for `words` to appear in the log of process `name`, and returns the rest of that line.
 async fn said(scratch: &Path, name: &str, words: &str) -> anyhow::Result<String> {
     let until = Instant::now() + SAY_MAX;
     loop {
@@ -51,7 +52,7 @@ async fn said(scratch: &Path, name: &str, words: &str) -> anyhow::Result<String>
     }
 }
 
-/// What a command prints; it has to end well.
+/// Runs `command` and returns its trimmed stdout. Fails if the command exits with an error.
 fn output(command: &mut Command) -> anyhow::Result<String> {
     let out = command.output().with_context(|| format!("run {command:?}"))?;
     let [said, warned] = [out.stdout, out.stderr].map(String::from_utf8);

@@ -1,4 +1,4 @@
-//! Trees from other agents, over mTLS on loopback.
+//! Measures how fast an agent fetches directory trees from other agents, over mTLS on loopback.
 
 use std::path::Path;
 use std::process::Command;
@@ -31,7 +31,7 @@ const ROOM: tls::Room = tls::Room { handshakes: 64, strangers: 64, clients: 64 }
 const AGENTS: usize = 20;
 const CROWD_FILES: usize = 5_000;
 
-/// A coordinator that speaks TLS.
+/// A coordinator process that serves TLS.
 struct Farm<'a> {
     stead: &'a Path,
     scratch: &'a Path,
@@ -48,7 +48,7 @@ impl<'a> Farm<'a> {
         Ok(Self { stead, scratch, endpoint, _coordinator: coordinator })
     }
 
-    /// On the coordinator's machine.
+    /// Runs a `stead` command through the coordinator's admin socket.
     fn stead(&self, words: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(self.stead);
         command.args(words).env("STEADING_COORDINATOR", "unix:c/admin.sock");
@@ -62,7 +62,7 @@ impl<'a> Farm<'a> {
     }
 }
 
-/// Holders that are named whatever is asked for: their names and where they listen.
+/// A fixed list of peers (name and endpoint) that is returned for every digest.
 #[derive(Debug)]
 struct Named(Vec<(&'static str, String)>, Arc<Identity>);
 
@@ -79,7 +79,7 @@ impl Peers for Named {
     async fn blame(&self, _: &Holder, _: Fault) {}
 }
 
-/// Who has got a connection gets blobs.
+/// An access policy that lets every connected client read blobs.
 #[derive(Debug)]
 struct Open;
 
@@ -107,9 +107,13 @@ fn ticket() -> String {
     peer::ticket(&KEY, Space::UNDIVIDED, "asker", now)
 }
 
-/// 2 GB into a fresh store: from two peers, with two that never answer, and with none; beside `cp -a`, and the same
-/// number of bytes through one connection. Those two side by side are what holders and receiver have to do on this one
-/// machine, but for hashing. The coordinator's service of blobs runs here, over the same store.
+/// Times fetching a 2 GB tree into an empty store: from two peers, with two unresponsive peers, and
+/// without peers.
+///
+/// The baselines are `cp -a` and the same number of bytes sent through one connection. Running both
+/// baselines at once approximates the work of the peers and the receiver on this one machine,
+/// except for hashing. The coordinator's blob service runs in this process and uses the same store
+/// as the peers.
 pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = &tempfile::tempdir_in(scratch)?;
     let (scratch, dir) = (scratch.path(), scratch.path().join("tree"));
@@ -136,7 +140,8 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let ways = [holders, vec![("a", nowhere.clone()), ("b", nowhere)], Vec::new()];
 
     let fresh = scratch.join("fresh");
-    // What is to be read is in memory, for `cp` as for holders: a machine may have dropped it since the last round.
+    // Read the source files into the page cache, for `cp` and the peers alike. The kernel may have
+    // evicted them since the last round.
     let clear = |source: &str| {
         let script =
             format!("rm -rf fresh; sync; find {source} -type f -exec cat {{}} + >/dev/null");
@@ -144,7 +149,8 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     };
     let mut times = [const { Vec::new() }; 6];
     for round in 0..ROUNDS {
-        // Each is the first as often as the others: that one follows the reading of another tree.
+        // Rotate the order of the variants, because the first variant of a round runs right after a
+        // different tree was read.
         for turn in (round..).take(ways.len()).map(|turn| turn % ways.len()) {
             let (way, times) = (&ways[turn], &mut times[turn]);
             clear("full")?;
@@ -155,7 +161,8 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
             };
             let blobs = blobs.with_peers(Arc::new(Named(way.clone(), Arc::clone(&asker))));
             let began = Instant::now();
-            // In a task, as a job is: this thread is none of the runtime's, and each frame would have to wake it.
+            // Fetch in a spawned task, as a job does. This thread is outside the runtime, so every
+            // frame would have to wake it.
             let fetch = async move { blobs.fetch_tree(&root).await.map(|_| blobs) };
             let _blobs = JoinSet::from_iter([Box::pin(fetch)]).join_all().await.remove(0)?;
             times.push(began.elapsed());
@@ -197,7 +204,7 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long the tree's number of bytes takes from memory to memory.
+/// Times sending as many bytes as the tree contains over one mTLS connection, without disk I/O.
 async fn stream(farm: &Farm<'_>, asker: &Identity) -> anyhow::Result<Duration> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let endpoint = format!("https://{}", listener.local_addr()?);
@@ -219,7 +226,8 @@ async fn stream(farm: &Farm<'_>, asker: &Identity) -> anyhow::Result<Duration> {
     Ok(began.elapsed())
 }
 
-/// Twenty new agents check the same 500 MB out at once. Without peers all that they fetch is the coordinator's to send.
+/// Has twenty new agents check out the same 500 MB at once, and reports the share of bytes that the
+/// coordinator sent. Without peer transfers, that share would be 100%.
 pub(crate) async fn crowd(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = &tempfile::tempdir_in(scratch)?;
     let (scratch, project) = (scratch.path(), scratch.path().join("project"));

@@ -1,4 +1,4 @@
-//! What a hit of a cached step costs on a farm that runs.
+//! Measures the cost of a step cache hit on a running farm.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,8 @@ use crate::report;
 const STEPS: usize = 1_000;
 const ROUNDS: usize = 5;
 
-/// A thousand steps that all differ, in few jobs and in many: from the start of `stead submit --wait` to its end.
+/// Times `stead submit --wait` for 1,000 distinct cached steps, spread over 10 jobs and over 1,000
+/// jobs.
 pub(crate) async fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let (home, scratch) = (tempfile::tempdir()?, &tempfile::tempdir_in(scratch)?);
     let (farm, scratch) = (format!("unix:{}/s", home.path().display()), scratch.path());

@@ -1,4 +1,4 @@
-//! Agents: registered, retired, forgotten.
+//! Registers and retires agents, and computes their free capacity.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::proposal::{Lease, NewAgent};
 use crate::rows::{Agent, Job};
 use crate::state::{State, Turn};
 
-/// Starts of an agent that are remembered. A registration that is later than so many others
-/// has not been on its way, but in somebody's hands.
+/// Number of earlier start IDs remembered per agent. A registration that is merely delayed in the
+/// network never arrives after this many newer ones.
 const STARTS_MAX: usize = 8;
 
 impl State {
@@ -27,7 +27,7 @@ impl State {
     ) -> Result<(), Rejection> {
         at_most("length of the agent name", agent.name.len(), NAME_BYTES_MAX)?;
         at_most("length of the pool name", agent.pool.len(), POOL_NAME_BYTES_MAX)?;
-        // One that takes strangers' jobs too has each label twice.
+        // An agent that also accepts untrusted jobs has a second, prefixed copy of each label.
         let labels_max = LABELS_MAX * if self.is_at(LEVEL_THIRD) { 2 } else { 1 };
         at_most("number of agent labels", agent.labels.len(), labels_max)?;
         at_most(
@@ -41,7 +41,8 @@ impl State {
         }
         if let Some(earlier) = earlier.filter(|_| agent.start != 0) {
             if earlier.definition.start == agent.start {
-                // Sent again, for the first answer was late: the agent may work by now.
+                // The agent resent its registration because the first response was late. The agent
+                // may already be running jobs, so its leases must not end.
                 let (agent, incarnation) = (earlier.id, earlier.incarnation);
                 turn.effects.push(Effect::Registered { agent, incarnation });
                 return Ok(());
@@ -51,16 +52,17 @@ impl State {
             }
         }
         let earlier_starts = earlier.map_or_else(Vec::new, starts_before);
-        // What operators want of an agent is meant for its name.
+        // A cordon or drain applies to the agent's name, so it survives a restart.
         let cordoned = earlier.is_some_and(|earlier| earlier.cordoned);
         let drain = earlier.and_then(|earlier| earlier.drain.clone());
-        // The files of earlier jobs outlast a restart, and so does the restriction to their project.
+        // Files from earlier jobs survive a restart, so the agent stays restricted to their
+        // project.
         let project = earlier.and_then(|it| it.project.clone()).filter(|_| agent.is_restricted());
         let known = earlier.map(|agent| (agent.id, agent.incarnation));
         let (id, incarnation) = match known {
             Some((id, incarnation)) => {
-                // What the earlier incarnation ran died with it, or was killed by this one
-                // before it asked. Its leases end before its successor can get any.
+                // The previous incarnation's jobs died with it, or the new process killed them
+                // before registering. End their leases before the new incarnation can get any.
                 let leases: Vec<Lease> = self.leases_of(id).filter_map(Job::lease).collect();
                 for lease in leases {
                     self.lose(turn, lease, &self.notes().agent_restarted());
@@ -106,7 +108,7 @@ impl State {
         }
     }
 
-    /// Forgets the agent that retired first, where the table is full.
+    /// If the agents table is full, removes the idle agent that retired longest ago.
     fn make_room_for_an_agent(&mut self) -> Result<(), Rejection> {
         if self.agents.len() < AGENTS_MAX {
             return Ok(());
@@ -122,8 +124,8 @@ impl State {
         }
     }
 
-    /// An agent that has a lease is not gone, or not yet: retired with it, it would stay
-    /// connected and never get another.
+    /// Retires an agent. Rejected while the agent holds a lease: such an agent may still be
+    /// connected, and would never get another job.
     pub(crate) fn retire_agent(
         &mut self,
         turn: &Turn,
@@ -142,7 +144,7 @@ impl State {
         Ok(())
     }
 
-    /// What of the agent's resources its leases leave.
+    /// The agent's CPU and memory that its leases do not use.
     pub(crate) fn room(&self, agent: &Agent) -> Resources {
         let usage = self.index.usage.get(&agent.id).copied().unwrap_or_default();
         let taken = Resources {
@@ -159,7 +161,7 @@ impl State {
     }
 }
 
-/// The starts that will lie before the next one, the latest last.
+/// The start IDs to remember when the agent registers again, oldest first.
 fn starts_before(agent: &Agent) -> Vec<u64> {
     let mut starts = agent.earlier_starts.clone();
     starts.extend(Some(agent.definition.start).filter(|start| *start != 0));

@@ -33,7 +33,8 @@ impl State {
         let key = (run, name);
         let owned = self.is_at(LEVEL_SECOND);
         if let Some(there) = self.artifacts.get(&key) {
-            // Whose job was planned anew belongs to nobody, nor what one left before a retry of the run brought it back.
+            // An artifact has no owner if its job was planned again, or if it was recorded before a
+            // retry of the run queued its job again.
             let retried = self.run(run).and_then(|it| it.retried);
             let is_left = |owner: &Job| {
                 self.is_at(LEVEL_ELEVENTH)
@@ -59,9 +60,11 @@ impl State {
         Ok(())
     }
 
-    /// The job has succeeded. What only those of its attempts recorded that the farm has lost goes: nobody
-    /// knows of them, and whoever merges all artifacts would count the job twice. Not where it has replaced or
-    /// removed those of other jobs: its own may be all that is left of these.
+    /// After a job succeeds, removes artifacts that only its lost attempts recorded. Otherwise a
+    /// job that merges all artifacts would count this job twice.
+    ///
+    /// Nothing is removed if the job has replaced or removed another job's artifact, because its
+    /// own artifacts may be the only remaining copy of that data.
     pub(crate) fn drop_lost_artifacts(&mut self, turn: &Turn, job: JobId) {
         let was_repeated = self.job(job).filter(|it| it.attempts > 1 && self.is_at(LEVEL_SEVENTH));
         let Some(run) = was_repeated.map(|it| it.run) else { return };
@@ -80,8 +83,9 @@ impl State {
     }
 }
 
-/// A later attempt of the same job starts afresh. The same attempt says the same again where
-/// it did not hear the answer; anything else is a second artifact of that name.
+/// Whether the lease may replace an existing artifact without `overwrite`. A later attempt of the
+/// same job may. The same attempt may only resend identical content, as it does after a lost
+/// response.
 fn may_replace(there: &Artifact, lease: Lease, tree: Tree) -> bool {
     let same_job = there.job == lease.work.job;
     same_job && (there.attempt < lease.work.attempt || there.root == tree.root)

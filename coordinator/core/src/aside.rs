@@ -23,7 +23,7 @@ use crate::rows::{AsideKey, EndedAttempt, Job, SetAside};
 use crate::state::{State, Turn};
 
 impl State {
-    /// The attempts of the run that no job has just now.
+    /// The run's attempts that are set aside and currently belong to no job.
     pub fn attempts_set_aside(&self, run: RunId) -> impl Iterator<Item = &EndedAttempt> {
         self.aside_of(run, None).flat_map(|(_, row)| row.attempts.values())
     }
@@ -59,10 +59,12 @@ impl State {
         }
     }
 
-    /// Gives a new job the attempts of the one whose place it takes. The number of the last; 0 for none.
+    /// Moves the attempts of the superseded job to its successor `id`. Returns the number of the
+    /// last attempt, or 0 if there is none.
     pub(crate) fn take_attempts_over(&mut self, id: JobId, run: RunId, job: &NewJob) -> u32 {
         let (all, name) = (|| self.aside_of(run, Some(&job.key)), name_of(job));
-        // Legs of one name come in the order in which they came before.
+        // Matrix jobs with the same name are planned in the same order as before, so take the first
+        // match.
         let with_name = |name| all().find(|(_, row)| row.name.as_deref() == name);
         let named = with_name(Some(&*job.name))
             .filter(|_| self.is_at(LEVEL_FOURTEENTH))
@@ -83,7 +85,7 @@ impl State {
         row.attempts.keys().next_back().map_or(0, |last| *last as u32)
     }
 
-    /// Those of one key, or all of the run.
+    /// Removes the set-aside rows of one job key, or of the whole run if `key` is `None`.
     pub(crate) fn forget_aside(&mut self, run: RunId, key: Option<&str>) {
         self.aside.remove_all(self.aside_of(run, key).map(|(key, _)| key.clone()).collect());
     }
@@ -99,7 +101,8 @@ impl State {
     }
 }
 
-/// None of one that was not to run: its name may have expressions that nobody has worked out.
+/// The job's name, or `None` if the job was never going to run. The name of such a job may contain
+/// unevaluated expressions.
 fn name_of(job: &NewJob) -> Option<&str> {
     (job.spec.size > 0).then_some(&job.name)
 }

@@ -1,5 +1,5 @@
-//! What is remembered of attempts that were not the last, and of results that came too
-//! late to count.
+//! Records a job's earlier attempts, and results that were rejected because they arrived after
+//! their lease had ended.
 
 use std::sync::Arc;
 
@@ -13,10 +13,11 @@ use crate::proposal::{Lease, Outcome};
 use crate::rows::{EndedAttempt, Job, StaleResults};
 use crate::state::{State, Turn};
 
-/// Longest line that says how an attempt ended, bytes; the rest is cut.
+/// Maximum length of an attempt's stored message, in bytes. Longer messages are truncated.
 const MESSAGE_BYTES_MAX: usize = 120;
 
-/// The message of one that is followed by another only because a retry has planned its job anew.
+/// The message of a successful attempt. Such an attempt has a successor only if a retry planned its
+/// job again.
 const SUCCEEDED: &str = "succeeded";
 
 impl EndedAttempt {
@@ -24,7 +25,7 @@ impl EndedAttempt {
         self.class.is_none() && self.message == SUCCEEDED
     }
 
-    /// Its message, with `…` behind one that is so long that it may have been cut.
+    /// The message, followed by `…` if it is long enough to have been truncated.
     pub fn told(&self) -> String {
         let is_full = self.message.len() + '\u{10ffff}'.len_utf8() > MESSAGE_BYTES_MAX;
         format!("{}{}", self.message, if is_full { "…" } else { "" })
@@ -32,28 +33,29 @@ impl EndedAttempt {
 }
 
 impl State {
-    /// The attempts of the job that were followed by another, oldest first; of many the
-    /// last [`steading_model::limits::ATTEMPTS_KEPT_MAX`].
+    /// The job's attempts that were followed by another attempt, oldest first. Only the last
+    /// [`steading_model::limits::ATTEMPTS_KEPT_MAX`] are kept.
     pub fn earlier_attempts(&self, job: JobId) -> impl Iterator<Item = (u64, &EndedAttempt)> {
         let range = self.attempts.range((job, 0)..=(job, u64::MAX));
         range.map(|((_, attempt), row)| (*attempt, row.as_ref()))
     }
 
-    /// Results of the job that came too late.
+    /// The record of results that arrived after their lease on this job had ended.
     pub fn stale_results(&self, job: JobId) -> Option<&StaleResults> {
         self.stale.get(&job).map(Arc::as_ref)
     }
 
-    /// What the agent reported of this attempt, if it is over and its agent did.
+    /// The digest of the result that the agent reported for a finished attempt, if any.
     pub fn result_of(&self, work: Work) -> Option<Digest> {
         let last = self.job(work.job).filter(|job| job.attempts == work.attempt);
-        // A retry may have been cancelled before it began.
+        // If a retry was cancelled before it started, the last attempt's result is only in the
+        // attempts table.
         let earlier = || self.attempts.get(&(work.job, u64::from(work.attempt)))?.result;
         last.and_then(|job| job.outcome()?.result).or_else(earlier)
     }
 
-    /// Whether this very report was taken before: who did not hear the answer says it again,
-    /// maybe when the next attempt is under way.
+    /// Whether this exact report has already been accepted. An agent that missed the response
+    /// resends its report, possibly after the next attempt has started.
     pub fn was_reported(&self, work: Work, outcome: &Outcome) -> bool {
         let last = self.job(work.job).filter(|job| job.attempts == work.attempt);
         if let Some(taken) = last.and_then(Job::outcome) {
@@ -62,7 +64,7 @@ impl State {
         outcome.result.is_some() && self.result_of(work) == outcome.result
     }
 
-    /// Keeps what becomes of the job's current attempt, which is to be followed by another.
+    /// Stores the outcome of the job's current attempt before another attempt replaces it.
     pub(crate) fn remember_attempt(&mut self, turn: &Turn, id: JobId, outcome: Option<&Outcome>) {
         let Some(job) = self.job(id) else { return };
         let number = u64::from(job.attempts);
@@ -88,7 +90,8 @@ impl State {
         }
     }
 
-    /// The same, of a job that has ended and is retried. One that ended in the queue made no attempt.
+    /// Stores the last attempt of a finished job that is being retried. Does nothing if the job
+    /// ended in the queue without a new attempt.
     pub(crate) fn remember_last_attempt(&mut self, turn: &Turn, id: JobId) {
         let Some(job) = self.job(id).filter(|job| job.attempts > 0) else { return };
         if !self.is_at(LEVEL_SIXTH) || self.attempts.get(&(id, job.attempts.into())).is_none() {
@@ -97,7 +100,7 @@ impl State {
         }
     }
 
-    /// Notes that a result was refused. One that was taken and is only told again is none.
+    /// Records that a result was rejected as stale. A duplicate of an accepted result is not stale.
     pub(crate) fn record_stale(
         &mut self,
         turn: &Turn,
@@ -122,9 +125,9 @@ impl State {
         Ok(())
     }
 
-    /// Forgets the job with all that is remembered of it.
+    /// Removes the job and every row that belongs to it.
     pub(crate) fn forget_job(&mut self, turn: &Turn, id: JobId) {
-        // Of a run that was never sealed.
+        // A job of an unsealed run can still have an open deployment request.
         if let Some(key) = self.request_of(id).map(|(project, it)| (project, it.ballot.number)) {
             self.deploy_requests.set(&key, None);
         }

@@ -1,8 +1,10 @@
-//! Bridges: runs that stand for runners of a forge's CI, one job each.
+//! Bridges, which provide ephemeral runners to a forge's CI system. Each runner is a run with one
+//! job.
 //!
-//! What the forge wants is never in the state: a leader asks it. Here is what two leaders must agree on:
-//! how many were hired, which of them have begun a job that nobody may repeat, and what is still to be
-//! cleared up at the forge.
+//! The state does not track the forge's demand for runners, because the leader can query the forge.
+//! It holds only what successive leaders must agree on: how many runners were provisioned, which
+//! runners have started a job that must not be repeated, and what still needs cleaning up on the
+//! forge.
 
 use std::sync::Arc;
 
@@ -20,15 +22,17 @@ use crate::state::{State, Turn};
 
 const BRIDGES_MAX: usize = if cfg!(test) { 3 } else { 100 };
 
-/// Hires of all bridges, those that wait for their forge with them.
+/// Maximum number of ephemeral runners across all bridges, including finished runners that await
+/// cleanup on their forge.
 const HIRES_MAX: usize = if cfg!(test) { 12 } else { 50_000 };
 
-/// Largest bridge with its key and sessions, and largest hire, encoded, bytes.
+/// Maximum encoded sizes, in bytes, of a bridge (including its key and sessions) and of an
+/// ephemeral runner.
 const BRIDGE_BYTES_MAX: usize = 32 << 10;
 const HIRE_BYTES_MAX: usize = 8 << 10;
 
 impl State {
-    /// By name, those that are being removed with them.
+    /// All bridges, sorted by name, including bridges that are being removed.
     pub fn bridges(&self) -> impl Iterator<Item = (&str, &Bridge)> {
         self.bridges.iter().map(|(name, row)| (name.as_str(), row.as_ref()))
     }
@@ -41,7 +45,7 @@ impl State {
         self.hires.get(&run).map(Arc::as_ref)
     }
 
-    /// Oldest first, each with its run's job while that is known.
+    /// The bridge's ephemeral runners, oldest first, each with its job if the run still exists.
     pub fn hires_of<'a>(
         &'a self,
         bridge: &'a str,
@@ -50,8 +54,10 @@ impl State {
         its.map(|(run, hire)| (*run, hire.as_ref(), self.jobs_of(*run).next()))
     }
 
-    /// Whether the lease outlasts its agent's silence: its job goes on without any coordinator, and nobody
-    /// else would get it. The forge says when it has ended.
+    /// Whether the lease stays valid when its agent stops sending heartbeats.
+    ///
+    /// A forge job keeps running without a coordinator and cannot move to another agent. The forge
+    /// reports when the job has ended.
     pub fn lease_waits(&self, lease: Lease) -> bool {
         let Some(job) = self.leased_job(lease) else { return false };
         let agent = job.agent.and_then(|agent| self.agent(agent));
@@ -60,13 +66,16 @@ impl State {
             && !self.is_cancelling(lease)
     }
 
-    /// Whether another attempt is of any use, and allowed: a forge's own runner cannot take up a job.
+    /// Whether the job may get another attempt. After a forge job has started, that requires a
+    /// `spot` label and a job that the farm executes itself, because the forge's own runner cannot
+    /// resume a job.
     pub(crate) fn may_begin_again(&self, job: JobId) -> bool {
         let hire = self.job(job).and_then(|job| self.hire(job.run));
         hire.is_none_or(|hire| !hire.begun || (hire.spot && !hire.registration.is_empty()))
     }
 
-    /// In a state from a backup: a task that must not run twice may have begun since.
+    /// After a restore, marks non-repeatable forge jobs as started, because they may have started
+    /// since the backup.
     pub(crate) fn doubt_hires(&mut self) {
         let tasks = self.hires.iter().filter(|(_, it)| !it.spot && !it.registration.is_empty());
         for (run, hire) in tasks.map(|(run, it)| (*run, Hire::clone(it))).collect::<Vec<_>>() {
@@ -74,7 +83,7 @@ impl State {
         }
     }
 
-    /// `bridge`, `runner`: none leaves it as it is.
+    /// Creates or updates a bridge. `None` for `bridge` or `runner` keeps the current value.
     pub(crate) fn set_bridge(
         &mut self,
         turn: &Turn,
@@ -89,7 +98,8 @@ impl State {
             (Some(row), None) => row,
             (Some(row), Some(new)) => {
                 let old = &row.definition;
-                // Runners that it has hired stay on the agents where they are.
+                // These settings cannot change, because existing runners stay on their current
+                // agents.
                 if (old.forge, &old.url, &old.project) != (new.forge, &new.url, &new.project)
                     || old.foreign != new.foreign
                 {
@@ -114,7 +124,7 @@ impl State {
                 return Err(Rejection::LabelTaken { label: label.clone(), bridge: other.into() });
             }
         }
-        // The same files again are no newer.
+        // Uploading the same runner files again does not update their timestamp.
         let known = row.runner.as_ref().map(|known| known.root);
         if let Some(runner) = runner.filter(|runner| known != Some(runner.root)) {
             row.runner = Some(ForgeRunner { since: turn.now, ..runner });
@@ -133,7 +143,7 @@ impl State {
         its.iter().try_for_each(|name| self.remove_bridge(name))
     }
 
-    /// `session`: none forgets it.
+    /// Stores the forge session for a label, or removes it if `session` is `None`.
     pub(crate) fn note_session(
         &mut self,
         name: &str,
@@ -146,7 +156,7 @@ impl State {
         self.put_bridge(name, row)
     }
 
-    /// Admits `count` runs of one job each, all alike.
+    /// Admits `count` identical runs, each with one runner job.
     pub(crate) fn hire_runs(
         &mut self,
         turn: &mut Turn,
@@ -169,7 +179,8 @@ impl State {
             let most = row.definition.most as usize;
             at_most("number of concurrent runners", open + count as usize, most)?;
         } else {
-            // The forge has given this job away already: it is taken, whatever has changed since.
+            // The forge has already assigned this job to the farm, so accept it even if the bridge
+            // has since been removed or is full.
             row.sessions.remove(&hire.label);
         }
         row.hired += u64::from(count);
@@ -186,7 +197,8 @@ impl State {
         self.put_bridge(&hire.bridge, row)
     }
 
-    /// Only the first word on whose job it is counts: a later one could be the job's own.
+    /// Records that a runner has started a forge job. Only the first report counts, because the job
+    /// itself could send a later report.
     pub(crate) fn begin_hire(
         &mut self,
         turn: &Turn,
@@ -212,7 +224,8 @@ impl State {
         Ok(())
     }
 
-    /// Those whose runs go on are passed over.
+    /// Removes ephemeral runners that have been cleaned up on the forge. Skips runners whose runs
+    /// are still in progress.
     pub(crate) fn settle_hires(&mut self, runs: &[RunId]) -> Result<(), Rejection> {
         self.check_level(LEVEL_FOURTH)?;
         at_most("number of runner jobs to report", runs.len(), JOBS_PER_PROPOSAL_MAX)?;

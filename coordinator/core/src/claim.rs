@@ -1,4 +1,5 @@
-//! Claims: who executes an action, and who waits for it.
+//! Claims on cached steps. One lease executes an action, and other leases that need the same action
+//! wait for its result.
 
 use steading_model::limits::CLAIMS_PER_LEASE_MAX;
 
@@ -20,7 +21,7 @@ impl State {
         let mut parts = 0;
         for (claimed, part) in self.parts_of(lease) {
             if claimed == key {
-                // Asked again, after a break: answered again.
+                // The lease repeated its request after reconnecting, so repeat the response.
                 let holder = self.claims.get(&key).map_or(lease, |claim| claim.holder);
                 turn.effects.push(match part {
                     Part::Holds => granted(&key, lease),
@@ -52,7 +53,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether it is in line for a claim that another one holds.
+    /// Whether the lease is waiting for a claim that another lease holds.
     pub fn waits_for_claim(&self, lease: Lease) -> bool {
         let mut parts = self.index.claims_by_lease.get(&lease).into_iter().flatten();
         parts.any(|(_, part)| matches!(part, Part::Waits(_)))
@@ -87,7 +88,8 @@ impl State {
         Ok(())
     }
 
-    /// The lease ended: what it held goes to the next in line, and it waits no more.
+    /// Removes an ended lease from all claims. Each claim that the lease held goes to the next
+    /// waiter.
     pub(crate) fn leave_claims(&mut self, turn: &mut Turn, lease: Lease) {
         let parts: Vec<(ClaimKey, Part)> = self.parts_of(lease).collect();
         for (key, part) in parts {
@@ -105,7 +107,7 @@ impl State {
         }
     }
 
-    /// Gives the claim to the first who waits, or ends it.
+    /// Gives the claim to the first waiter, or removes the claim if there are no waiters.
     fn pass_on(&mut self, turn: &mut Turn, key: &ClaimKey) {
         let next = self.line(key).next();
         let claim = self.claims.get(key).map(|claim| Claim::clone(claim));
@@ -119,13 +121,13 @@ impl State {
         turn.effects.push(granted(key, holder));
     }
 
-    /// Who waits and at which place, first come first.
+    /// The claim's waiters with their positions, in arrival order.
     fn line(&self, key: &ClaimKey) -> impl Iterator<Item = (u64, Lease)> {
         let range = (key.clone(), 0)..=(key.clone(), u64::MAX);
         self.waiters.range(range).map(|((_, place), waiter)| (*place, waiter.lease))
     }
 
-    /// The claims that a lease takes part in.
+    /// The claims that the lease holds or waits for.
     fn parts_of(&self, lease: Lease) -> impl Iterator<Item = (ClaimKey, Part)> {
         let parts = self.index.claims_by_lease.get(&lease);
         parts.into_iter().flatten().map(|(key, part)| (key.clone(), *part))

@@ -1,8 +1,8 @@
-//! Runs that a project manager has deleted, typically because a log shows a secret.
+//! Deletes runs at a project manager's request, typically because a log shows a secret.
 //!
-//! The run's rows go at once, so no API serves the run any more. A small row remains, because
-//! `apply` cannot reach the stores: it tells every coordinator which blobs to remove, and it turns
-//! the step results that the run cached into misses.
+//! The run's rows are removed immediately, so no API serves the run any more. A small row remains,
+//! because `apply` cannot access the blob stores. Every coordinator reads that row to find the
+//! blobs to remove, and to treat the run's cached step results as misses.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::level::LEVEL_FOURTEENTH;
 use crate::rows::Deletion;
 use crate::state::{State, Turn};
 
-/// Most deleted runs that are remembered. The oldest deletion is forgotten first.
+/// Maximum number of deletion records. The oldest record is dropped first.
 const DELETIONS_MAX: usize = 1_000;
 
 impl State {

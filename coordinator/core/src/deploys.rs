@@ -1,4 +1,5 @@
-//! Rows of promotion: persons, environments, requests, releases, what is live, and the audit trail.
+//! Row types for deployments: persons, environments, requests, releases, rollouts and the audit
+//! trail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,75 +9,81 @@ use steading_model::{Digest, Epoch, JobId, Principal, ProjectId, RunId, Timestam
 
 use crate::tenancy::Tenancy;
 
-/// Names an environment, in lower case.
+/// Identifies an environment by project and lower-case name.
 pub type EnvironmentKey = (ProjectId, String);
 
-/// Names a request, or a release, by its number.
+/// Identifies a deployment request or a release by project and number.
 pub(crate) type Numbered = (ProjectId, u64);
 
-/// Names what the releases of one name are in an environment: project, environment, name.
+/// Identifies a deployment target by project, environment and release name.
 pub(crate) type TargetKey = (ProjectId, String, String);
 
-/// The counters of promotion: one row.
+/// The single row that holds the counters for deployments and the audit trail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ledger {
-    /// The last number of each kind.
+    /// The last deployment request number issued. `releases` and `records` count the same way.
     pub requests: u64,
     pub releases: u64,
     pub records: u64,
-    /// The newest segment of the audit trail, whose name ends in its SHA-256; empty before the first.
+    /// The name of the newest audit trail segment, which ends in the segment's SHA-256. Empty
+    /// before the first segment.
     pub segment: String,
-    /// Until then persons and approvers count at once: a day after the first person.
+    /// The end of the setup period, one day after the first person was created. Until then, new
+    /// aliases and approvers can approve immediately.
     pub first_day: Timestamp,
 }
 
 record! { Ledger { requests, releases, records, segment, first_day } }
 
-/// One human being, under all of their names: `cert:NAME`, `forge:LOGIN` and `mail:ADDRESS`.
+/// One human and all their aliases: `cert:NAME`, `forge:LOGIN` and `mail:ADDRESS`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Person {
-    /// Each with the time from which it may vote.
+    /// Maps each current alias to the time from which it may vote.
     pub aliases: BTreeMap<String, Timestamp>,
-    /// Each with the time when it was taken away. What was done under them is still this person's.
+    /// Maps each removed alias to the time of its removal. Earlier actions under these aliases are
+    /// still attributed to this person.
     pub former: BTreeMap<String, Timestamp>,
 }
 
 record! { Person { aliases, former } }
 
-/// What an environment asks of a job that deploys there.
+/// The rules that a job must meet to deploy to an environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// Full refs of trusted runs, in which `*` stands for anything.
+    /// Patterns for the full refs that may deploy, where `*` matches anything. If there are any,
+    /// the run must also be trusted.
     pub refs: Vec<String>,
-    /// For how many milliseconds the release was live in each of these, and was not returned.
+    /// Maps other environments to how long the release must have been live there without a
+    /// rollback, in milliseconds.
     pub after: BTreeMap<String, u64>,
-    /// Keys of jobs that succeeded in the release's run.
+    /// Keys of the jobs that must have succeeded in the release's run.
     pub jobs: Vec<String>,
-    /// So many of these persons.
+    /// The number of approvals required from `approvers`.
     pub approvals: u32,
     pub approvers: BTreeSet<String>,
     pub wait_ms: u64,
-    /// As people write them. The leader reads them: time zones are not the same on all replicas.
+    /// Deployment freezes, as written by the user. The leader evaluates them outside `apply`,
+    /// because replicas may have different time zone data.
     pub closed: Vec<String>,
-    /// The file that `stead promote` runs.
+    /// The workflow file that `stead promote` runs.
     pub workflow: String,
 }
 
 record! { Policy { refs, after, jobs, approvals, approvers, wait_ms, closed, workflow } }
 
-/// Where jobs deploy to.
+/// A place that jobs deploy to, such as `production`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
     pub policy: Policy,
-    /// The number of the record that says how it came to this policy.
+    /// The number of the audit record that set the current policy.
     pub revision: u64,
-    /// From when approvers count who came later.
+    /// For approvers who were added later, the time from which their votes count.
     pub counts_from: BTreeMap<String, Timestamp>,
-    /// Until then none of `closed` holds.
+    /// No deployment freeze is in effect before this time.
     pub open_until: Timestamp,
-    /// What waits for approval; without a policy it is the removal.
+    /// A policy change that awaits approval. A change without a policy removes the environment.
     pub change: Option<(Ballot, Option<Policy>)>,
-    /// Those that nobody has signed off, by the number of their request.
+    /// Emergency deployments that await sign-off, by request number.
     pub emergencies: BTreeMap<u64, Emergency>,
 }
 
@@ -87,17 +94,17 @@ record! { Environment { policy, revision, counts_from, open_until, change, emerg
 pub struct Ballot {
     pub number: u64,
     pub opened: Timestamp,
-    /// The aliases of those whose request it is; their votes do not count.
+    /// The aliases of everyone involved in the request. Their votes do not count.
     pub parties: BTreeSet<String>,
-    /// The persons that these were when it was opened.
+    /// The persons that `parties` belonged to when the request was opened.
     pub persons: BTreeSet<String>,
-    /// By person, under which name they voted.
+    /// Maps each person who approved to the principal that cast the vote.
     pub votes: BTreeMap<String, Principal>,
 }
 
 record! { Ballot { number, opened, parties, persons, votes } }
 
-/// In place of votes, wait, window and jobs.
+/// An emergency override, which bypasses approvals, the wait timer, freezes and required jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Emergency {
     pub by: Principal,
@@ -106,70 +113,75 @@ pub struct Emergency {
 
 record! { Emergency { by, reason } }
 
-/// Of which commit a run is, and whose.
+/// The commit of a run, and the people responsible for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Source {
     pub git_ref: String,
     pub commit: String,
-    /// The first line of its message.
+    /// The first line of the commit message.
     pub title: String,
-    /// Aliases of who submitted, asked or pushed.
+    /// Aliases of the users who submitted, requested or pushed the run.
     pub parties: BTreeSet<String>,
-    /// The alias of who wrote it; empty where that is not known.
+    /// The alias of the commit's author, or empty if unknown.
     pub author: String,
 }
 
 record! { Source { git_ref, commit, title, parties, author } }
 
-/// What `stead promote` or `stead rollback` asked for.
+/// A deployment that a user requested with `stead promote` or `stead rollback`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
     pub by: Principal,
     pub is_return: bool,
-    /// A rollout that is under way returns first.
+    /// Whether to roll back a rollout that is in progress, instead of waiting for it.
     pub supersede: bool,
 }
 
 record! { Order { by, is_return, supersede } }
 
-/// What a job deploys, as the planner found it.
+/// A job's deployment settings, as resolved by the planner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewDeploy {
     pub environment: String,
-    /// `NAME` of one of its run, `sha256:…`, or `NAME@sha256:…`; empty where it is approved for its commit.
+    /// The release to deploy: the `NAME` of a release from the same run, `sha256:…`, or
+    /// `NAME@sha256:…`. If empty, approvals apply to the job's commit.
     pub release: String,
     pub source: Source,
-    /// It has a rollout, which another attempt can take up.
+    /// Whether the job has a rollout, which a later attempt can resume.
     pub rolls_out: bool,
-    /// That says `returns: false`.
+    /// Whether the rollout has `returns: false`.
     pub one_way: bool,
-    /// On a person's own machine: an environment without rules is made where there is none.
+    /// Whether to create the environment, without rules, if it does not exist. Set for runs on a
+    /// user's own machine.
     pub opens: bool,
     pub order: Option<Order>,
-    /// For approvers: its workflow, and what its submitter gave it beside the commit.
+    /// A description for approvers: the workflow, and whatever the submitter supplied in addition
+    /// to the commit.
     pub given: String,
-    /// `deployment: false`: the rules hold for it, but its success makes nothing live.
+    /// Whether the job has `deployment: false`. The environment's rules still apply, but the job's
+    /// success makes no release live.
     pub is_beside: bool,
 }
 
 record! { NewDeploy { environment, release, source, rolls_out, one_way, opens, order, given, is_beside } }
 
-/// A job that has an environment. It goes with the job.
+/// The deployment row of a job that has an environment. Removed together with the job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deploy {
     pub definition: Arc<NewDeploy>,
-    /// The number of its last request.
+    /// The number of the job's latest deployment request.
     pub request: u64,
 }
 
 record! { Deploy { definition, request } }
 
-/// A job's wish to deploy, until the job ends. Nothing that is voted on can change.
+/// A job's request to deploy, which exists until the job ends. The details that approvers vote on
+/// never change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeployRequest {
     pub job: JobId,
     pub environment: String,
-    /// Its number; 0 for none.
+    /// The release's number, or 0 if the job deploys no release.
     pub release: u64,
     pub ballot: Ballot,
     pub emergency: Option<Emergency>,
@@ -179,100 +191,103 @@ pub struct DeployRequest {
 
 record! { DeployRequest { job, environment, release, ballot, emergency, order, stage } }
 
-/// How far a request is.
+/// The progress of a deployment request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestStage {
-    /// Something is not met; its job holds nothing.
+    /// At least one rule is not met. The job holds no concurrency group, target or slot.
     Asks,
-    /// It waits for its concurrency group, then for its target.
+    /// All rules are met. The job waits for its concurrency group and then for its target.
     Met,
-    /// It has both, and its job is in the queue.
+    /// The job holds its group and its target, and is queued.
     Cleared,
-    /// Its job has had a lease: the votes are used up.
+    /// The job has been leased, which uses up the approvals.
     Begun,
 }
 
 variants! { RequestStage { 0 = Asks, 1 = Met, 2 = Cleared, 3 = Begun } }
 
-/// A release as its job and the coordinator describe it.
+/// A release, as described by the job that built it and by the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewRelease {
     pub name: String,
-    /// `sha256:…`: of its one file, of the list of its files, or of its image's manifest.
+    /// The `sha256:…` digest of the release's only file, of its file list, or of its image
+    /// manifest.
     pub digest: String,
     /// The image's repository; empty for files.
     pub image: String,
-    /// Trees, in its project's space.
+    /// Merkle trees of the files and SBOMs, in the project's cache namespace.
     pub files: Option<Digest>,
     pub sboms: Option<Digest>,
-    /// Its provenance: the in-toto statement, which is signed when somebody wants it.
+    /// The release's provenance: an in-toto statement, which is signed on demand.
     pub statement: Digest,
     pub source: Source,
 }
 
 record! { NewRelease { name, digest, image, files, sboms, statement, source } }
 
-/// Something that was built once. It outlives its run.
+/// Files or an image that a run built and that can be promoted. A release outlives its run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Release {
     pub definition: Arc<NewRelease>,
     pub run: RunId,
     pub job: JobId,
-    /// Of its run.
+    /// The project and trust level of the release's run.
     pub tenancy: Tenancy,
     pub submission: Digest,
     pub at: Timestamp,
-    /// Keys of the jobs that had succeeded when its run ended last.
+    /// Keys of the jobs that had succeeded when the run last ended.
     pub passed: BTreeSet<String>,
-    /// Its run made another of this name since, or planned its job anew: the run's jobs do not speak of this one.
+    /// Whether the run has since created another release with this name, or planned the release's
+    /// job again. The run's job results then do not count for this release.
     pub replaced: bool,
-    /// Who submitted its run.
+    /// The submitter of the release's run.
     pub by: Principal,
 }
 
 record! { Release { definition, run, job, tenancy, submission, at, passed, replaced, by } }
 
-/// What is live of one name in one environment, what was, and what is under way.
+/// The deployment history and latest rollout of one release name in one environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
-    /// Oldest first; the last one is live.
+    /// Oldest first. The last entry is live.
     pub history: Vec<Stay>,
-    /// The last one.
+    /// The most recent rollout.
     pub rollout: Option<Rollout>,
 }
 
 record! { Target { history, rollout } }
 
-/// A release being live, until the next one is.
+/// An entry in a target's history: a release that is live until the next entry starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stay {
     pub release: u64,
     pub digest: String,
-    /// What `shift` called it.
+    /// The identifier that the rollout's `shift` command returned for the release.
     pub handle: String,
     pub since: Timestamp,
     pub request: u64,
-    /// A trusted run deployed it.
+    /// Whether a trusted run deployed the release.
     pub trusted: bool,
-    /// What was live before it cannot run any more.
+    /// Whether the deployment is irreversible: earlier releases can no longer run.
     pub one_way: bool,
-    /// Somebody, or a later rollout of it, went back from it.
+    /// Whether the release was rolled back, by a user or by a later rollout of the same release.
     pub returned: bool,
-    /// The job that deployed it was of the release's own commit.
+    /// Whether the deploying job ran at the release's own commit.
     pub by_its_own: bool,
-    /// When the run that deployed it began, or was retried; not noted before the eleventh feature level.
+    /// When the deploying run was created or last retried. `None` below feature level 11.
     pub asked: Option<Timestamp>,
 }
 
 record! { Stay { release, digest, handle, since, request, trusted, one_way, returned, by_its_own, asked } }
 
-/// From one release to another.
+/// A staged shift of traffic from one release to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
     pub job: JobId,
-    /// As it will stand in the history.
+    /// The history entry to add when the new release goes live.
     pub new: Stay,
-    /// Of the last word of it: the lease's epoch, and the count under that lease.
+    /// The sequence number of the latest progress report: the lease's epoch, and the report's
+    /// number under that lease.
     pub said: (Epoch, u32),
     pub standing: Standing,
     pub at: Timestamp,
@@ -281,29 +296,30 @@ pub struct Rollout {
 
 record! { Rollout { job, new, said, standing, at, is_rollback } }
 
-/// Where a rollout stands.
+/// The progress of a rollout, as reported by its agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     pub phase: Phase,
-    /// Which of its steps, from 0, and that one's per cent for the new release.
+    /// The current step, from 0. `weight` is the new release's percentage of traffic in that step.
     pub step: u32,
     pub weight: u32,
-    /// The digest that a return goes to; empty where nothing served.
+    /// The digest to roll back to, or empty if nothing was serving.
     pub old: String,
     pub old_handle: String,
     pub new_handle: String,
-    /// Why it does not go on.
+    /// Why the rollout is not continuing.
     pub why: String,
-    /// What a person runs where it is stuck.
+    /// The command that an operator should run if the rollout is stuck.
     pub by_hand: String,
 }
 
 record! { Standing { phase, step, weight, old, old_handle, new_handle, why, by_hand } }
 
-/// Each is recorded before it is done; a return beside that.
+/// The phase of a rollout. Each phase is recorded before the agent acts on it, except that a
+/// rollback is recorded while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Nothing was shifted yet.
+    /// No traffic has been shifted yet.
     Observing,
     Shifting,
     Checking,
@@ -311,9 +327,10 @@ pub enum Phase {
     Returning,
     Live,
     Returned,
-    /// It ended before the first shift.
+    /// The rollout ended before it shifted any traffic.
     Stopped,
-    /// Nobody knows what serves, or it may not go back: a person has to look.
+    /// The serving release is unknown, or a rollback is not allowed. An operator must resolve the
+    /// rollout.
     Stuck,
 }
 
@@ -323,7 +340,7 @@ variants! { Phase {
 } }
 
 impl Phase {
-    /// Whether no attempt changes it any more.
+    /// Whether the phase is final, so that no later attempt changes it.
     pub const fn is_over(self) -> bool {
         matches!(self, Self::Live | Self::Returned | Self::Stopped | Self::Stuck)
     }
@@ -332,12 +349,13 @@ impl Phase {
 /// A key that signs provenance and the audit trail: ECDSA P-256.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReleaseKey {
-    /// SubjectPublicKeyInfo, DER.
+    /// The public key, as a DER-encoded SubjectPublicKeyInfo.
     pub public: Vec<u8>,
-    /// The private half, as the coordinators sealed it; empty once there is a later key.
+    /// The private key, encrypted by the coordinators. Empty once a newer key has replaced this
+    /// key.
     pub sealed: Vec<u8>,
     pub from: Timestamp,
-    /// Others may have had it since then.
+    /// The time from which the key may have been compromised.
     pub stolen_since: Option<Timestamp>,
     /// The project whose releases the key signs. Absent for the farm's shared key.
     pub project: Option<ProjectId>,
@@ -347,25 +365,25 @@ pub struct ReleaseKey {
 
 record! { ReleaseKey { public, sealed, from, stolen_since; project, trusted } }
 
-/// One line of the audit trail.
+/// One entry of the audit trail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub at: Timestamp,
-    /// `noun.verb`.
+    /// The action, in the form `noun.verb`.
     pub what: String,
     pub by: String,
-    /// The project's name and number; none for what is the farm's.
+    /// The project's name and ID, or `None` for a farm-wide action.
     pub project: Option<(String, ProjectId)>,
     pub fields: BTreeMap<String, String>,
 }
 
 record! { Record { at, what, by, project, fields } }
 
-/// How often somebody was refused in one hour.
+/// The number of requests by one user that were refused during one hour.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusals {
     pub count: u64,
-    /// The last reason.
+    /// The reason for the latest refusal.
     pub why: String,
 }
 

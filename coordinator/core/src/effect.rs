@@ -1,46 +1,97 @@
-//! What the core asks to be done. Effects are hints: delivered at least once,
-//! idempotent, and derived again by `State::outstanding` for a new leader.
-//! Some also carry the answer that the proposer waits for.
+//! The results of applying a proposal: effects on success, or a rejection.
+//!
+//! Effects are hints to the coordinator. They are idempotent and delivered at least once, and
+//! `State::outstanding` derives them again for a new leader. Some effects also carry the response
+//! that the proposer is waiting for.
 
 use steading_model::{AgentId, Digest, Incarnation, JobId, ProjectName, Role, RunId};
 
 use crate::proposal::{Lease, Resolution};
 
-/// One thing to do.
+/// An action for the coordinator to carry out, or a response for the proposer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Answer to `AdmitRun`, and to its repetition (`repeated`), which changed nothing.
-    Admitted { run: RunId, repeated: bool },
-    /// Answer to `RegisterAgent`.
-    Registered { agent: AgentId, incarnation: Incarnation },
-    /// Answer to `RedeemToken`: who the joiner is from now on.
-    Redeemed { role: Role, name: String },
-    /// Answer to `AddEvent`, and to its repetition: the number of the event in its project.
-    Noted { event: u64, repeated: bool },
-    /// There may be work that can be placed.
+    /// The response to `AdmitRun`. `repeated` is true for a duplicate request, which changed
+    /// nothing.
+    Admitted {
+        run: RunId,
+        repeated: bool,
+    },
+    /// The response to `RegisterAgent`.
+    Registered {
+        agent: AgentId,
+        incarnation: Incarnation,
+    },
+    /// The response to `RedeemToken`: the identity of the new member.
+    Redeemed {
+        role: Role,
+        name: String,
+    },
+    /// The response to `AddEvent`: the event's number within its project. `repeated` is true for a
+    /// duplicate request.
+    Noted {
+        event: u64,
+        repeated: bool,
+    },
+    /// Run the dispatcher, because a queued job may have become placeable.
     Dispatch,
     /// Offer this lease to its agent.
-    Offer { agent: AgentId, incarnation: Incarnation, lease: Lease },
-    /// An assignment no longer held; `why` is for the log.
-    NotAssigned { job: JobId, agent: AgentId, why: Rejection },
-    /// Tell the agent that its lease is no more; its processes must go.
-    Revoke { agent: AgentId, incarnation: Incarnation, lease: Lease },
-    /// Tell the agent to cancel the lease's job gracefully; it still reports the end.
-    Cancel { agent: AgentId, incarnation: Incarnation, lease: Lease },
-    /// Tell the agent whether it is to be empty, as its row says.
-    Empty { agent: AgentId, incarnation: Incarnation },
+    Offer {
+        agent: AgentId,
+        incarnation: Incarnation,
+        lease: Lease,
+    },
+    /// An assignment was no longer valid and was dropped. `why` is only logged.
+    NotAssigned {
+        job: JobId,
+        agent: AgentId,
+        why: Rejection,
+    },
+    /// Notify the agent that its lease has ended and that it must kill the job's processes.
+    Revoke {
+        agent: AgentId,
+        incarnation: Incarnation,
+        lease: Lease,
+    },
+    /// Request that the agent cancel the job gracefully. The agent still reports the job's result.
+    Cancel {
+        agent: AgentId,
+        incarnation: Incarnation,
+        lease: Lease,
+    },
+    /// Send the agent its current drain status.
+    Empty {
+        agent: AgentId,
+        incarnation: Incarnation,
+    },
     /// Plan the run again and propose `ExtendRun` with this revision.
-    PlanRun { run: RunId, revision: u32 },
-    /// A row of the run changed: wake those who watch it.
-    RunChanged { run: RunId },
-    /// The run reached its end.
-    RunFinished { run: RunId },
-    /// Answer to `ClaimAction`, now or when an earlier claimant gave up: execute it.
-    ClaimGranted { scope: ProjectName, action: Digest, lease: Lease },
-    /// Answer to `ClaimAction`: another lease executes it; `ClaimGranted` or
+    PlanRun {
+        run: RunId,
+        revision: u32,
+    },
+    /// A row of the run changed, so wake the run's watchers.
+    RunChanged {
+        run: RunId,
+    },
+    RunFinished {
+        run: RunId,
+    },
+    /// The lease holds the claim and should execute the action. Sent in response to `ClaimAction`,
+    /// or later when the previous holder abandons the claim.
+    ClaimGranted {
+        scope: ProjectName,
+        action: Digest,
+        lease: Lease,
+    },
+    /// A response to `ClaimAction`: another lease is executing the action. `ClaimGranted` or
     /// `ClaimResolved` follows.
-    ClaimWaits { scope: ProjectName, action: Digest, lease: Lease, holder: Lease },
-    /// The claim that `waiters` wait for ended with this.
+    ClaimWaits {
+        scope: ProjectName,
+        action: Digest,
+        lease: Lease,
+        holder: Lease,
+    },
+    /// Notify `waiters` of how the claim ended.
     ClaimResolved {
         scope: ProjectName,
         action: Digest,
@@ -49,7 +100,7 @@ pub enum Effect {
     },
 }
 
-/// Why a proposal changed nothing. The `Display` of each is what a person reads.
+/// Why a proposal was rejected. The `Display` text is shown to users.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     #[error("run not found")]
@@ -216,7 +267,7 @@ pub enum Rejection {
     NoNews,
     #[error("this sign-in link was already used or has expired; run `stead web` for a new one")]
     LinkUsed,
-    /// By a rule of promotion.
+    /// A deployment rule refused the proposal.
     #[error("{0}")]
     Refused(String),
 }

@@ -29,20 +29,21 @@ use crate::proposal::Outcome;
 use crate::rows::{Agent, Job, Member, Run};
 use crate::state::{State, Turn};
 
-/// Most labels and agents that a sentence lists.
+/// Maximum number of labels or agents listed in one message.
 const LISTED_MAX: usize = 10;
 
-/// Jobs ahead in the queue are counted so far.
+/// Counting the jobs ahead in the queue stops at this number.
 const AHEAD_MAX: usize = 10_000;
 
-/// Explains jobs of one version of the state. Jobs with equal needs are looked at once.
+/// Explains why jobs wait in one snapshot of the state. Caches the result for jobs with identical
+/// requirements.
 #[derive(Debug)]
 pub struct Explainer<'a> {
     state: &'a State,
     connected: &'a BTreeSet<(AgentId, Incarnation)>,
-    /// Who gets no offers for a while, and what they said.
+    /// Agents that temporarily get no offers, each with its reason for declining.
     declined: Option<&'a BTreeMap<AgentId, String>>,
-    /// Slots of each agent that do not count as room.
+    /// The number of slots per agent that do not count as free.
     kept_back: u32,
     lanes: BTreeMap<(Lane, ProjectName), Wait>,
 }
@@ -52,25 +53,25 @@ impl<'a> Explainer<'a> {
         Self { state, connected, declined: None, kept_back: 0, lanes: BTreeMap::new() }
     }
 
-    /// Whether the agent that has the job is not connected.
+    /// Whether the job's agent is disconnected.
     pub fn is_cut_off(&self, job: &Job) -> bool {
         let agent = job.agent.and_then(|agent| self.state.agent(agent));
         agent.is_some_and(|agent| !self.connected.contains(&(agent.id, agent.incarnation)))
     }
 
-    /// These connected agents declined what they were offered, and have accepted nothing since.
+    /// Sets the connected agents that declined an offer and have accepted none since.
     #[must_use]
     pub fn declined(self, declined: &'a BTreeMap<AgentId, String>) -> Self {
         Self { declined: Some(declined), ..self }
     }
 
-    /// So many slots of each agent are given out only now and then.
+    /// Sets the number of slots per agent that the dispatcher fills only occasionally.
     #[must_use]
     pub fn kept_back(self, kept_back: u32) -> Self {
         Self { kept_back, ..self }
     }
 
-    /// What the job waits for, without its place in the queue; `None` where it does not wait.
+    /// Why the job waits, without its position in the queue. `None` if the job is not queued.
     pub fn wait(&mut self, job: &Job) -> Option<Wait> {
         if !job.is_queued() {
             return None;
@@ -110,7 +111,7 @@ impl<'a> Explainer<'a> {
         Some(wait.clone())
     }
 
-    /// What the job waits for, and who is ahead of it. Looks through the queue.
+    /// Why the job waits, including its position in the queue. Scans the queue.
     pub fn explain(&mut self, job: &Job) -> Option<Wait> {
         let mut wait = self.wait(job)?;
         if let Wait::Full { ahead, next, .. } = &mut wait {
@@ -123,8 +124,8 @@ impl<'a> Explainer<'a> {
 }
 
 impl State {
-    /// Queued jobs that no agent that is known could ever run, at most `max`, with the
-    /// reason of each kind of them.
+    /// Up to `max` queued jobs that no known agent could ever run, grouped by lane, with the reason
+    /// for each lane.
     pub fn unplaceable(&self, max: usize) -> Vec<(Wait, Vec<JobId>)> {
         let mut found = Vec::new();
         let mut left = if self.is_held() { 0 } else { max };
@@ -142,8 +143,8 @@ impl State {
         found
     }
 
-    /// Ends queued jobs that waited too long for an agent which nobody knows of. Those
-    /// that one could run by now are left alone.
+    /// Fails jobs that timed out waiting for a matching agent. Skips jobs that a known agent could
+    /// run by now.
     pub(crate) fn give_up(&mut self, turn: &mut Turn, jobs: &[JobId]) -> Result<(), Rejection> {
         at_most("number of jobs to time out", jobs.len(), JOBS_PER_PROPOSAL_MAX)?;
         for &id in jobs {
@@ -209,7 +210,8 @@ impl State {
         Some(Wait::Group { who, group: key.1, holder: group.holder, of, ahead })
     }
 
-    /// Why no agent that is known, wherever it is now, could ever run jobs of the lane.
+    /// Why no known agent, connected or not, could ever run the lane's jobs. `None` if some agent
+    /// could.
     fn hopeless(&self, lane: &Lane) -> Option<Wait> {
         if self.known_agents().any(|agent| could_run(agent, lane)) {
             return None;
@@ -223,7 +225,7 @@ impl State {
             let is_foreign =
                 |label: &str| self.is_at(LEVEL_THIRD) && label.starts_with(FOREIGN_PREFIX);
             let alike = known.into_iter().filter(|other| is_foreign(other) == is_foreign(label));
-            // Those that no person wrote are among them, and are not told.
+            // Take extra labels, because the list includes internal labels that the message omits.
             let known = alike.take(4 * LISTED_MAX).cloned().collect();
             return Some(Wait::NoLabel { label: label.clone(), known });
         }
@@ -267,7 +269,7 @@ impl State {
                 false => Wait::Left { agents: names(&able) },
             };
         }
-        // Who has left may come back, and is away like those who are not connected.
+        // An agent that has left may come back, so treat it like a disconnected agent.
         let taking: Vec<&Agent> =
             able.iter().copied().filter(|agent| agent.retired || agent.takes_work()).collect();
         if taking.iter().all(|agent| agent.retired) {
@@ -305,8 +307,9 @@ impl State {
         self.agents().filter(|agent| !agent.removed)
     }
 
-    /// How many queued jobs of the same project are to be placed before this one on agents that would
-    /// do for it, and the first of them. Other projects take turns with it.
+    /// Returns how many of the project's queued jobs are ahead of this job and compete for the same
+    /// agents, and the first of those jobs. Other projects' jobs are not counted, because projects
+    /// take turns.
     fn ahead_of(&self, job: &Job) -> (usize, Option<JobId>) {
         let place = Place::of(job);
         let Some(run) = self.run(job.run) else { return (0, None) };

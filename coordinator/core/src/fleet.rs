@@ -1,4 +1,4 @@
-//! What operators want of agents, and what agents give back before they leave.
+//! Cordons, drains and removes agents, and requeues the jobs that a departing agent hands back.
 
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation, RequestId, Role};
@@ -49,8 +49,8 @@ impl State {
             }
             self.remember_attempt(turn, job, None);
             if back.preempted {
-                // Its machines go away: the job had better start elsewhere. It had not begun, so
-                // that many of them use up nothing.
+                // The pool is losing machines, so prefer another pool. The job had not started, so
+                // repeated hand-backs do not use up its preemption retries.
                 let is_free = self.is_at(LEVEL_SECOND);
                 self.edit_job(turn, job, |job| {
                     job.preemptions = match is_free {
@@ -65,7 +65,7 @@ impl State {
         Ok(())
     }
 
-    /// Who holds the lease.
+    /// The agent and incarnation that hold the lease.
     pub fn holder(&self, lease: Lease) -> Option<(AgentId, Incarnation)> {
         match self.leased_job(lease)?.status {
             JobStatus::Leased { agent, incarnation, .. } => Some((agent, incarnation)),
@@ -114,7 +114,7 @@ impl State {
         let (id, incarnation) = (agent.id, agent.incarnation);
         let deadline = deadline_ms.map(|ms| turn.now.plus_ms(ms));
         let drain = Some(Drain { request, since: turn.now, deadline });
-        // A drained agent stays cordoned until somebody says otherwise.
+        // A drained agent stays cordoned until an operator uncordons it.
         let row = Agent { cordoned: true, drain, version: turn.version, ..agent };
         self.set_agent(id, Some(row));
         turn.effects.push(Effect::Empty { agent: id, incarnation });
@@ -137,12 +137,12 @@ impl State {
         Ok(())
     }
 
-    /// Takes its certificate from an agent that was removed and holds nothing any more:
-    /// before that it has to give back what it runs.
+    /// Puts a removed agent on the deny list. Called once the agent holds no leases, because it
+    /// needs its certificate to hand them back.
     pub(crate) fn deny_removed(&mut self, turn: &Turn, agent: AgentId) {
         let Some(agent) = self.agent(agent).filter(|agent| agent.removed) else { return };
         let who = subject(Role::Agent, &agent.definition.name);
-        // A full list denies nobody more, but a removed agent is not let in either way.
+        // Ignore a full deny list: a removed agent cannot register in any case.
         if let Ok(by) = "farm".parse() {
             let _ = self.deny(turn, who, REMOVED, by);
         }

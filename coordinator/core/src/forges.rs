@@ -1,4 +1,5 @@
-//! Rows of forges whose repositories the farm is the CI server of, and what proposals say of them.
+//! Row types and proposal data for forge accounts, repositories, events, commit statuses, web
+//! sessions and outgoing webhooks.
 
 use std::sync::Arc;
 
@@ -8,46 +9,48 @@ use steading_model::{Conclusion, Digest, Forge, Principal, ProjectId, Role, RunI
 use crate::deploys::Record;
 use crate::tenancy::ProjectKey;
 
-/// A forge, and who the farm is there.
+/// A forge server and the farm's credentials for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub forge: Forge,
-    /// As a browser has it, without `/` at its end.
+    /// The forge's web address, without a trailing `/`.
     pub url: String,
-    /// The token, as the coordinators sealed it.
+    /// The access token, encrypted by the coordinators.
     pub sealed: Vec<u8>,
-    /// What this user of the forge does starts nothing; may be empty.
+    /// A forge user whose actions start no runs. May be empty.
     pub bot: String,
     pub by: Principal,
 }
 
 record! { Account { forge, url, sealed, bot, by } }
 
-/// A repository as it is connected to a project.
+/// The settings that connect a repository to a project.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewRepository {
     pub project: ProjectKey,
-    /// Names an [`Account`].
+    /// The name of a [`ForgeAccount`].
     pub forge: String,
-    /// The forge's number for it: names are changed, and taken over.
+    /// The forge's ID for the repository. Unlike a name, an ID cannot be changed or reused.
     pub id: u64,
-    /// The secret of its hook and a token of its own, as the coordinators sealed them.
+    /// The repository's webhook secret and its own access token, encrypted by the coordinators.
     pub sealed: Vec<u8>,
-    /// Between two polls, milliseconds.
+    /// The interval between polls, in milliseconds.
     pub poll_ms: u64,
-    /// The forge was told where to send hooks.
+    /// Whether a webhook to the farm is registered on the forge.
     pub hooked: bool,
 }
 
 record! { NewRepository { project, forge, id, sealed, poll_ms, hooked } }
 
-/// A repository whose events start runs. Its key is its name among those of its project.
+/// A repository whose events start runs. Its key is the name that appears in its project's list of
+/// repositories.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repository {
     pub definition: Arc<NewRepository>,
-    /// Its heads were noted once: what differs from them is news.
+    /// Whether the initial scan of heads is complete. After that, any difference from the stored
+    /// heads is an event.
     pub is_known: bool,
-    /// The event that its [`Workflow`]s are of; 0 before the first.
+    /// The number of the event that the stored [`Workflow`]s came from, or 0 if there is none yet.
     pub listed: u64,
 }
 
@@ -60,7 +63,7 @@ record! { Repository { definition, is_known, listed } }
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) commit: String,
-    /// See [`Move::base`].
+    /// See [`HeadUpdate::base`].
     pub(crate) base: String,
 }
 
@@ -69,7 +72,7 @@ record! { Head { commit; base } }
 /// A change to a head. An empty commit means that the head does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Move {
-    /// A full ref; of a pull request `refs/pull/N/head`.
+    /// A full ref. A pull request's ref is `refs/pull/N/head`.
     pub head: String,
     pub before: String,
     pub after: String,
@@ -93,20 +96,21 @@ impl Move {
     }
 }
 
-/// What is known of a workflow of the default branch without asking for it.
+/// A cached summary of a workflow on the default branch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Workflow {
-    /// Its path in the repository.
+    /// The workflow's path in the repository.
     pub file: String,
     pub name: String,
-    /// `EVENT`, or `EVENT:ACTIVITY` for each that it names.
+    /// The workflow's triggers, each written as `EVENT` or `EVENT:ACTIVITY`.
     pub listens: Vec<String>,
-    /// What each of its jobs asks of agents, as far as that is written out; separated by commas.
+    /// The comma-separated `runs-on` labels of each job, where they are written literally.
     pub labels: Vec<String>,
-    /// Those of `workflow_dispatch`, as JSON.
+    /// The inputs of `workflow_dispatch`, as JSON.
     pub inputs: String,
     pub schedules: Vec<Schedule>,
-    /// Why it cannot run, or not always when it wants to.
+    /// Why the workflow cannot run, or cannot run for all of its triggers. Empty if there is no
+    /// problem.
     pub problem: String,
 }
 
@@ -116,24 +120,25 @@ record! { Workflow { file, name, listens, labels, inputs, schedules, problem } }
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schedule {
     pub cron: String,
-    /// A name of the IANA database; empty for UTC.
+    /// An IANA time zone name, or empty for UTC.
     pub zone: String,
-    /// When it last fired; if it never did, when it came.
+    /// When the schedule last fired, or when it was added if it has never fired.
     pub last: Timestamp,
     pub has_fired: bool,
 }
 
 record! { Schedule { cron, zone, last, has_fired } }
 
-/// Names an event: its project, and its number there, from 1.
+/// Identifies an event by project and number. Numbers start at 1.
 pub type EventKey = (ProjectId, u64);
 
-/// Who told of an event.
+/// How an event reached the farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
     Hook,
     Poll,
-    /// The schedule at this place of its workflow, whose `last` was this.
+    /// A schedule fired. `schedule` is its index in the workflow, and `last` is the expected value
+    /// of its `last` field.
     Clock {
         schedule: u32,
         last: Timestamp,
@@ -146,29 +151,30 @@ variants! { Cause { 0 = Hook, 1 = Poll, 2 = Clock { schedule, last }, 3 = Person
 /// Something that happened in a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewEvent {
-    /// Names a [`Repository`].
+    /// The name of a [`Repository`].
     pub repository: String,
     pub cause: Cause,
-    /// `github.event_name`. Empty: the default branch is read, and nothing runs.
+    /// `github.event_name`. If empty, the event only refreshes the default branch's workflows and
+    /// starts no runs.
     pub kind: String,
-    /// `action` of the payload.
+    /// The payload's `action` field.
     pub activity: String,
-    /// `github.ref`. Events of one ref are taken in their order.
+    /// `github.ref`. Events for the same ref are processed in order.
     pub git_ref: String,
-    /// Which gets the statuses. Empty: what the ref has when it is imported.
+    /// The commit that receives the statuses. If empty, the ref's commit at import time is used.
     pub commit: String,
-    /// How it changes a head; one without a name where it does not.
+    /// The head update that the event causes. Its `head` is empty if the event changes no head.
     pub moved: Move,
-    /// The number of its pull request, or 0.
+    /// The pull request number, or 0.
     pub pull: u64,
-    /// The one workflow that it is for; empty: all.
+    /// The only workflow to run, or empty for all workflows.
     pub file: String,
     pub actor: String,
-    /// One line for people.
+    /// A one-line description for users.
     pub title: String,
-    /// It is a stranger's.
+    /// Whether the event is untrusted, such as a pull request from a fork.
     pub foreign: bool,
-    /// Names `github.event`, in the project's blobs.
+    /// The digest of the `github.event` JSON, in the project's cache namespace.
     pub payload: Digest,
 }
 
@@ -177,8 +183,8 @@ record! { NewEvent {
 } }
 
 impl NewEvent {
-    /// Under which name the forge hears of one of its workflows, or of the event as a whole. A tag's differ
-    /// from those of the branch that has the same commit.
+    /// The commit status context for one workflow file, or for the event as a whole if `file` is
+    /// `None`. A tag gets a different context than a branch at the same commit.
     pub fn context(&self, file: Option<&str>) -> String {
         let is_tag = self.kind == "push" && self.git_ref.starts_with("refs/tags/");
         let kind = match self.activity.as_str() {
@@ -193,41 +199,41 @@ impl NewEvent {
     }
 }
 
-/// How far an event has come.
+/// The processing stage of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// For somebody to approve its commit.
+    /// The event's commit awaits approval.
     Asks,
-    /// For its turn, or for the forge.
+    /// The event waits for earlier events or for the forge.
     Waits,
     Imports {
         run: RunId,
     },
     Done,
-    /// Not all was started that should have been. A person can have it tried again.
+    /// Some runs could not be started. A user can retry the event.
     Failed,
 }
 
 variants! { Progress { 0 = Asks, 1 = Waits, 2 = Imports { run }, 3 = Done, 4 = Failed } }
 
-/// An event, and what came of it.
+/// A repository event and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub definition: Arc<NewEvent>,
     pub at: Timestamp,
     pub progress: Progress,
-    /// When that last changed.
+    /// When `progress` last changed.
     pub since: Timestamp,
-    /// Who let a stranger's commit run.
+    /// The principal that approved the untrusted commit.
     pub approved: Option<Principal>,
-    /// Imports since it last began to wait.
+    /// The number of import attempts since the event was last queued.
     pub imports: u32,
-    /// The commit that gets the statuses, as soon as that is known.
+    /// The commit that receives the statuses. Empty until it is known.
     pub commit: String,
     pub runs: Vec<RunId>,
-    /// Why something did not run, a line each.
+    /// Reasons why workflows did not run, one line each.
     pub notes: Vec<String>,
-    /// The forge heard of the event as a whole, and has to hear how that ends.
+    /// Whether a status was queued for the event as a whole. If so, a final status must follow.
     pub is_told: bool,
 }
 
@@ -239,59 +245,60 @@ impl Event {
     }
 }
 
-/// How an event ends.
+/// The outcome of processing an event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventEnd {
-    /// Where the event named none.
+    /// The resolved commit. Used only if the event did not specify a commit.
     pub commit: String,
-    /// By the path of the workflow.
+    /// The commit status to report for each workflow path.
     pub checks: Vec<(String, About)>,
     pub notes: Vec<String>,
-    /// Why not all was started; empty where it was.
+    /// Why some runs could not be started. Empty on success.
     pub failure: String,
-    /// All that the default branch has, where that was imported.
+    /// All workflows of the default branch, if the event imported that branch.
     pub workflows: Option<Vec<Workflow>>,
-    /// The commit keeps the statuses that earlier runs gave it.
+    /// Whether to keep the statuses that earlier runs gave the commit.
     pub is_silent: bool,
 }
 
 record! { EventEnd { commit, checks, notes, failure, workflows, is_silent } }
 
-/// Names a status at a forge: repository, commit and context.
+/// Identifies a commit status by repository, commit and context.
 pub type CheckKey = (String, String, String);
 
-/// What a status says.
+/// The content of a commit status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum About {
-    /// How this run stands when the status is sent.
+    /// The state of this run at the time when the status is sent.
     Run { run: RunId },
-    /// No `conclusion`: pending.
+    /// Fixed text. The status is pending if `conclusion` is `None`.
     Words { conclusion: Option<Conclusion>, text: String },
 }
 
 variants! { About { 0 = Run { run }, 1 = Words { conclusion, text } } }
 
-/// A status whose last word the forge has not taken yet.
+/// A commit status whose final state the forge has not accepted yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The number of its event.
+    /// The number of the event that caused the status.
     pub event: u64,
     pub about: About,
     pub at: Timestamp,
-    /// Of the state, when it came: another one under its key is another report.
+    /// The state version at which the status was queued. Distinguishes successive statuses under
+    /// the same key.
     pub version: u64,
 }
 
 record! { Report { event, about, at, version } }
 
-/// Which status a run has, for as long as it can be retried.
+/// Links a run to its commit status for as long as the run can be retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
     pub repository: String,
     pub commit: String,
     pub context: String,
     pub event: u64,
-    /// The forge never took its end.
+    /// Whether the farm gave up on delivering the final status.
     pub given_up: bool,
 }
 
@@ -303,12 +310,14 @@ impl Check {
     }
 }
 
-/// Somebody's session on the page, or the link that begins one. Its key is the hash of its secret.
+/// A web UI session, or a sign-in link that starts a session. The row's key is the hash of the
+/// secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Visit {
     pub role: Role,
     pub name: String,
-    /// SHA-256 of the public key that had the name then; none on a coordinator's own machine.
+    /// The SHA-256 of the public key that owned the name at sign-in. `None` for a user on the
+    /// coordinator's own machine.
     pub key: Option<[u8; 32]>,
     pub is_link: bool,
     pub until: Timestamp,
@@ -316,42 +325,43 @@ pub struct Visit {
 
 record! { Visit { role, name, key, is_link, until } }
 
-/// An address that hears of a project's runs.
+/// An outgoing webhook that is notified of a project's runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Webhook {
     /// `SCHEME://HOST[:PORT]`.
     pub origin: String,
-    /// Its whole address, its secret and its body, as the coordinators sealed them.
+    /// The full URL, the secret and the body template, encrypted by the coordinators.
     pub sealed: Vec<u8>,
-    /// Of which ends, and of which refs; none of these: all.
+    /// The conclusions and topics to deliver. `refs` filters by ref, and an empty `refs` matches
+    /// all refs.
     pub on: Vec<String>,
     pub refs: Vec<String>,
-    /// The number of its newest delivery.
+    /// The number of the newest delivery.
     pub last: u64,
 }
 
 record! { Webhook { origin, sealed, on, refs, last } }
 
-/// Project, name of the webhook, and a number from 1.
+/// Identifies a delivery by project, webhook name and number. Numbers start at 1.
 pub type DeliveryKey = (ProjectId, String, u64);
 
-/// An end of a run, of which a webhook may want to hear.
+/// A finished run that an outgoing webhook may need to be notified of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
     pub run: RunId,
     pub conclusion: Conclusion,
-    /// Of the run, by then.
+    /// How often the run had been retried when it finished.
     pub retries: u32,
     pub at: Timestamp,
-    /// None while it waits.
+    /// `None` while the delivery is pending.
     pub fate: Option<Fate>,
-    /// In place of a run's end: this record of the audit trail, with its number.
+    /// If set, the delivery is for this audit record (with its number) instead of a finished run.
     pub record: Option<(u64, Arc<Record>)>,
 }
 
 record! { Delivery { run, conclusion, retries, at, fate, record } }
 
-/// What became of a delivery.
+/// The result of the last attempt to send a delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fate {
     pub delivered: bool,

@@ -12,12 +12,12 @@
 //!   protects is therefore not released before the job's processes are gone or its lease has
 //!   expired.
 //! - Resources are always acquired in the same order: the run's group, then the job's group, then a
-//!   slot on an agent. Only a run in progress or one of its called workflows (`lock.rs`) can hold
-//!   one group while it waits for another. A deadlock can therefore arise only when a job starts to
-//!   wait, and each such wait is checked for a cycle at that moment.
-//! - Joins and departures are processed one at a time at the end of a proposal (`settle`). One
-//!   departure can cause further departures, and a long chain of departures must not become a deep
-//!   recursion.
+//!   slot on an agent. Only a run in progress or one of its called workflows (see `workflow_locks`)
+//!   can hold one group while it waits for another. A deadlock can therefore arise only when a job
+//!   starts to wait, and each such wait is checked for a cycle at that moment.
+//! - Joins and departures are processed one at a time at the end of a proposal (`State::settle`).
+//!   One departure can cause further departures, and a long chain of departures must not become a
+//!   deep recursion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,7 +42,8 @@ impl State {
         }
     }
 
-    /// The run may start: it goes for its group, or its jobs go for theirs.
+    /// Starts a run. If the run waits for a concurrency group, the run joins that group. Otherwise
+    /// its waiting jobs join their groups.
     pub(crate) fn start_run(&self, turn: &mut Turn, id: RunId) {
         match self.run(id) {
             Some(run) if run.waits => turn.steps.push_back(Step::Join(Member::Run { run: id })),
@@ -54,7 +55,7 @@ impl State {
         }
     }
 
-    /// The group that the member names.
+    /// The key and settings of the concurrency group that the member specifies.
     pub fn group_of(&self, member: Member) -> Option<(GroupKey, &Concurrency)> {
         let (run, wants) = match member {
             Member::Run { run } => {
@@ -66,7 +67,8 @@ impl State {
                 (self.run(job.run)?, job.definition.concurrency.as_ref()?)
             }
         };
-        // A stranger's run neither cancels a deployment nor holds one up.
+        // Untrusted runs have separate groups, so that they can neither cancel nor delay a
+        // deployment.
         let foreign = run.definition.tenancy.as_ref().filter(|it| it.trust == Trust::Foreign);
         let owner = foreign.map_or_else(|| run.definition.request.project.clone(), Tenancy::scope);
         Some(((owner, wants.group.clone()), wants))
@@ -76,16 +78,17 @@ impl State {
         self.groups.get(key).map(Arc::as_ref)
     }
 
-    /// Who has the group that the member names.
+    /// The current holder of the member's concurrency group.
     pub(crate) fn holder_for(&self, member: Member) -> Option<Member> {
         Some(self.group(&self.group_of(member)?.0)?.holder)
     }
 
-    /// Whether the member is to be in its group, and does not go on yet.
+    /// Whether the member is ready to start and waits only for its concurrency group.
     pub(crate) fn is_waiting(&self, member: Member) -> bool {
         match member {
             Member::Run { run } => self.run(run).is_some_and(|run| {
-                // One that was cancelled while it waited for people comes back to clean up.
+                // A run that was cancelled while it awaited approval rejoins its group to run its
+                // cleanup jobs.
                 let has_work = run.cancel.is_none() || run.counts.unfinished() > 0;
                 run.sealed && run.waits && !run.has_ended() && has_work
             }),
@@ -99,15 +102,16 @@ impl State {
         }
     }
 
-    /// Jobs of the run that wait for their groups.
+    /// The run's jobs that wait for a concurrency group or an environment.
     pub(crate) fn waiting_jobs(&self, run: RunId) -> impl Iterator<Item = JobId> + '_ {
         let last = JobId::from_counter(u64::MAX);
         let range = self.index.waiting.range((run, JobId::default())..=(run, last));
         range.map(|(_, job)| *job)
     }
 
-    /// A run that only waits for people gives its group back, and later returns to its place in the line, ahead of
-    /// all that are younger, where it cancels nobody.
+    /// Releases the run's concurrency group while all its remaining jobs wait for environment
+    /// rules, and rejoins the group afterwards. The run rejoins ahead of all newer runs and cancels
+    /// none of them.
     pub(crate) fn park_or_resume(&mut self, turn: &mut Turn, id: RunId) {
         let member = Member::Run { run: id };
         let Some(run) = self.run(id).filter(|it| it.sealed && it.counts.unfinished() > 0) else {
@@ -115,7 +119,8 @@ impl State {
         };
         let Some((key, _)) = self.group_of(member) else { return };
         let mut group = self.group(&key).cloned();
-        // With a lock it could not come back: who has taken its place may be waiting for that.
+        // A run that holds a workflow lock keeps its group. The next holder might wait for that
+        // lock, which would deadlock.
         if !run.waits
             && !run.is_plan_due()
             && self.only_asks(run)
@@ -147,7 +152,7 @@ impl State {
         }
         match member {
             Member::Job { job } => turn.review.extend(self.request_of(job).map(|it| it.0)),
-            // What nobody has approved displaces nothing.
+            // A run that has not been approved yet must not displace other members.
             Member::Run { run } if self.begins_by_asking(turn.now, run) => return,
             Member::Run { .. } => (),
         }
@@ -167,7 +172,8 @@ impl State {
         {
             return;
         }
-        // On GitHub one that has begun would have the group, and only be cancelled with it.
+        // On GitHub, a run that has started would still hold the group, so only
+        // `cancel-in-progress` could cancel it.
         let has_begun = |it| {
             !cancel
                 && self.is_at(LEVEL_ELEVENTH)
@@ -199,14 +205,16 @@ impl State {
         }
     }
 
-    /// A rollback does, and a run that waits to clean up.
+    /// Whether newer members must not cancel this member. True for a rollback, and for a cancelled
+    /// run that waits to run its cleanup jobs.
     fn keeps_its_place(&self, member: Member) -> bool {
         let is_cancelled = |run| self.run(run).is_some_and(|it| it.cancel.is_some());
         let cleans_up = matches!(member, Member::Run { run } if is_cancelled(run));
         cleans_up && self.is_waiting(member) || self.goes_back(member)
     }
 
-    /// Whether they are legs that go one by one: the later is not there yet, and so displaces nothing.
+    /// Whether both members are jobs of the same matrix with `max-parallel: 1`. The later job
+    /// counts as not yet queued, so it does not displace the earlier job.
     pub(crate) fn take_turns(&self, one: Member, other: Member) -> bool {
         let matrix = |member| match member {
             Member::Job { job } => {
@@ -218,14 +226,15 @@ impl State {
         self.is_at(LEVEL_ELEVENTH) && matrix(one).is_some_and(|it| Some(it) == matrix(other))
     }
 
-    /// A rollback stands in line behind other rollbacks alone.
+    /// Whether the member goes to the front of the queue. A rollback waits only behind other
+    /// rollbacks.
     fn goes_first(&self, member: Member) -> bool {
         self.is_at(LEVEL_ELEVENTH) && self.goes_back(member)
     }
 
-    /// Whether it is a rollback.
+    /// Whether the member belongs to a rollback.
     pub(crate) fn goes_back(&self, member: Member) -> bool {
-        // A retry is not what was ordered then: it asks as any request does.
+        // A retried rollback loses its privileges and is treated like any other deployment.
         let is_ordered = |run| self.run(run).is_some_and(|it| it.retries == 0);
         let is_return = |job| {
             self.request_of(job).is_some_and(|it| it.1.is_return())
@@ -241,7 +250,7 @@ impl State {
         let Some((key, _)) = self.group_of(member) else { return };
         let Some(group) = self.group(&key) else { return };
         let mut row = group.clone();
-        // Those who were cancelled meanwhile are about to leave as well.
+        // Also drop members that were cancelled in the meantime, because they are about to leave.
         row.pending.retain(|other| *other != member && self.is_waiting(*other));
         if row.holder != member {
             self.groups.put(&key, row);
@@ -263,7 +272,7 @@ impl State {
             }
             Member::Job { job } if self.reach_of(member).is_some() => self.take_lock(turn, job),
             Member::Job { job } => {
-                // One that deploys wants its target next.
+                // A deployment job keeps waiting, because it must acquire its target next.
                 let project = self.request_of(job).map(|it| it.0);
                 turn.review.extend(project);
                 self.edit_job(turn, job, |job| job.waits = project.is_some());
@@ -284,16 +293,18 @@ impl State {
         }
     }
 
-    /// Cancels a run that goes on, as the farm's own decision.
+    /// Cancels a run in progress on the farm's behalf, without a user's request.
     pub(crate) fn cancel_by_itself(&mut self, turn: &mut Turn, run: RunId, why: &str) {
         if self.run(run).is_some_and(|run| !run.has_ended() && run.cancel.is_none()) {
             self.cancel_open_run(turn, run, None, why);
         }
     }
 
-    /// The job is about to wait for a group that `holder` has. Where `holder` waits, by
-    /// jobs of its own, for the end of the job's run or call, none of them would ever end: the
-    /// youngest run among them is cancelled. Whether the job is left to wait.
+    /// Breaks any deadlock that `job` would create by waiting for a group that `holder` has, by
+    /// cancelling the newest run in the cycle.
+    ///
+    /// A cycle exists if jobs of `holder` wait, directly or indirectly, for the end of the job's
+    /// run or called workflow. Returns whether `job` should still wait.
     fn break_cycles(&mut self, turn: &mut Turn, job: JobId, holder: Member, group: &str) -> bool {
         let Some(run) = self.job(job).map(|job| job.run) else { return false };
         while let Some(cycle) = self.cycle(job, holder) {
@@ -305,7 +316,8 @@ impl State {
                 _ => self.notes().deadlock_between_runs(group, others.join(", ")),
             };
             self.cancel_by_itself(turn, youngest, &why);
-            // Where it was cancelled before, what it still has to clean up closes the cycle.
+            // If the run was already cancelled, its cleanup jobs form the cycle, so cancel them
+            // too.
             let jobs: Vec<JobId> = self.waiting_jobs(youngest).collect();
             for job in jobs {
                 self.cancel_job(turn, job, &why);
@@ -317,12 +329,12 @@ impl State {
         true
     }
 
-    /// The runs of a cycle that a wait of `job` for the end of `holder` closes.
+    /// The runs in the cycle that would form if `job` waited for `holder`.
     fn cycle(&self, job: JobId, holder: Member) -> Option<BTreeSet<RunId>> {
         let is_within = |job: JobId, (run, keys): (RunId, &str)| {
             self.job(job).is_some_and(|it| it.run == run && it.definition.key.starts_with(keys))
         };
-        // Of each holder that was reached, who waits for it.
+        // Maps each visited holder to the holder that waits for it.
         let mut reached: BTreeMap<Member, Option<Member>> = [(holder, None)].into();
         let mut open = vec![holder];
         while let Some(at) = open.pop() {

@@ -1,4 +1,4 @@
-//! Rows of bridges to the CI of forges, and of the runs that they hired.
+//! Row types for runner bridges and the ephemeral runners that they provision.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,107 +8,111 @@ use steading_model::{Digest, Forge, Principal, Timestamp, Trust};
 
 use crate::tenancy::ProjectKey;
 
-/// A bridge as an admin sets it.
+/// A bridge's settings, as configured by an admin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewBridge {
     pub forge: Forge,
-    /// Of an organisation, a repository or all of the forge; no slash at its end.
+    /// The URL of an organization, a repository or the whole forge, without a trailing slash.
     pub url: String,
     pub project: ProjectKey,
-    /// By what workflows write in `runs-on`.
+    /// The labels that the bridge serves, keyed by the name that workflows use in `runs-on`.
     pub labels: BTreeMap<String, BridgeLabel>,
-    /// Runs that go on at once.
+    /// Maximum number of concurrent runners.
     pub most: u32,
-    /// Its runs are foreign ones.
+    /// Whether the bridge's runs are untrusted.
     pub foreign: bool,
     /// GitHub's runner group; empty for the default one.
     pub group: String,
-    /// The GitHub App whose private key is sealed; empty where that is a token.
+    /// The GitHub App whose private key is in `sealed`. Empty if `sealed` holds a token.
     pub app: String,
     pub sealed: Vec<u8>,
-    /// How long a runner waits for a job, milliseconds.
+    /// How long a runner waits for a job, in milliseconds.
     pub idle_ms: u64,
     pub by: Principal,
 }
 
 record! { NewBridge { forge, url, project, labels, most, foreign, group, app, sealed, idle_ms, by } }
 
-/// What a label of the forge stands for here.
+/// How jobs with one forge label are placed on the farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BridgeLabel {
-    /// Its jobs may run twice.
+    /// Whether the jobs are safe to run twice, and so may use spot machines.
     pub spot: bool,
-    /// Labels of agents.
+    /// The labels that an agent must have.
     pub needs: Vec<String>,
 }
 
 record! { BridgeLabel { spot, needs } }
 
-/// The files of a forge's own runner, in the bridge's project.
+/// The files of the forge's own runner software, stored in the bridge's project.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForgeRunner {
     pub root: Digest,
     pub version: String,
-    /// `apply` sets it.
+    /// When these files were stored. Set by `apply`.
     pub since: Timestamp,
 }
 
 record! { ForgeRunner { root, version, since } }
 
-/// Where the farm is a forge's runners.
+/// A connection through which the farm provides self-hosted runners to a forge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bridge {
     pub definition: Arc<NewBridge>,
     pub runner: Option<ForgeRunner>,
-    /// Runs that it ever had. Who hires names the number, so that two leaders hire once.
+    /// The total number of runners ever provisioned. A proposal to provision runners must include
+    /// this number, so that two leaders cannot provision for the same demand.
     pub hired: u64,
-    /// By label: what the forge knows the leader by, sealed. The next one takes it over.
+    /// The leader's encrypted session with the forge, per label. A new leader takes over these
+    /// sessions.
     pub sessions: BTreeMap<String, Vec<u8>>,
-    /// It hires no more. The row goes with its last hire and session.
+    /// Whether the bridge is being removed. It provisions no more runners, and its row is deleted
+    /// with its last runner and session.
     pub removed: bool,
 }
 
 record! { Bridge { definition, runner, hired, sessions, removed } }
 
-/// A run that is a runner of a forge. The row outlasts the run until nothing of it is left at the forge,
-/// and nothing is owed there.
+/// Marks a run as a runner for a forge. The row outlives the run until the runner has been removed
+/// from the forge and its result has been reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hire {
     pub bridge: String,
     pub label: String,
-    /// As its label was then.
+    /// The label's `spot` setting when the runner was provisioned.
     pub spot: bool,
-    /// Where the farm executes the forge's job itself: what every attempt reports with, sealed. Empty for
-    /// a forge's own runner, whose attempts have a registration each.
+    /// If the farm executes the forge's job itself, the encrypted credentials that every attempt
+    /// reports with. Empty for the forge's own runner software, which registers separately for each
+    /// attempt.
     pub registration: Vec<u8>,
-    /// Whose job it has, where the forge said so.
+    /// The forge job that the runner executes, if the forge has reported it.
     pub job: Option<ForgeJob>,
-    /// Steps of that job may have run.
+    /// Whether steps of the forge job may have run.
     pub begun: bool,
 }
 
 record! { Hire { bridge, label, spot, registration, job, begun } }
 
-/// What a forge says of a job.
+/// A job's metadata, as reported by the forge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForgeJob {
     /// `OWNER/NAME`.
     pub repository: String,
-    /// The forge's numbers of the workflow's run, and of its attempt.
+    /// The forge's ID of the workflow run. `attempt` is that run's attempt number.
     pub run: u64,
     pub attempt: u32,
     pub trust: Trust,
-    /// Whose caches it reads, first those that it writes.
+    /// The refs whose caches the job reads, starting with the refs that it also writes to.
     pub refs: Vec<String>,
 }
 
 record! { ForgeJob { repository, run, attempt, trust, refs } }
 
-/// What people are shown of a run from the beginning of its forge's job on.
+/// The name and link that are shown for a runner's run once its forge job has started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Title {
     pub name: String,
-    /// The job's page at the forge.
+    /// The URL of the job's page on the forge.
     pub link: String,
 }
 

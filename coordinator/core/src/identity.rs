@@ -1,11 +1,12 @@
-//! Who belongs to the cluster: the coordinators' CAs, join tokens, members, and whom
-//! nobody is to believe any more.
+//! Manages membership of the farm: the coordinators' CAs, join tokens, enrolled members and the
+//! deny list.
 //!
-//! A token is redeemed by a key: the same key gets the same answer again and uses up
-//! nothing, so that a joiner whose answer was lost asks again. A name belongs to the key
-//! that joined with it for as long as that key's certificate can last, or its owner may come back,
-//! so that nobody with a token takes the name of another; only a token that is bound to the name may.
-//! A name with a grant is not free again, however long its owner is away.
+//! Redeeming a token is idempotent per key. A repeated request gets the same response and consumes
+//! no further use, so a joiner can safely retry.
+//!
+//! A name belongs to the key that joined with it for as long as that key's certificate can be valid
+//! or its owner may return. During that time, only a token that is bound to the name can reassign
+//! it. A name that has a grant never becomes free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,26 +25,26 @@ use crate::members::{Authority, Denial, Enrolled, Token};
 use crate::proposal::NewToken;
 use crate::state::{State, Turn};
 
-/// Longest name of a token, bytes.
+/// Maximum length of a join token's ID, in bytes.
 const TOKEN_ID_BYTES_MAX: usize = 32;
-/// Longest reason for a denial, bytes; the rest is cut.
+/// Maximum length of a denial's reason, in bytes. Longer reasons are truncated.
 const REASON_BYTES_MAX: usize = 200;
 
-/// Why somebody is denied who was an agent that was removed.
+/// The denial reason that is stored for a removed agent.
 pub const REMOVED: &str = "the agent was removed";
 
-/// `ROLE/ID`: a member of this cluster.
+/// Returns `ROLE/ID`, which identifies a member of the farm.
 pub fn subject(role: Role, id: &str) -> String {
     format!("{role}/{id}")
 }
 
-/// `serial/HEX`: one certificate.
+/// Returns `serial/HEX`, which identifies one certificate.
 pub fn serial_subject(serial: &str) -> String {
     format!("serial/{serial}")
 }
 
 impl State {
-    /// In the order of their coordinators' names, the retired ones with them.
+    /// All coordinator CAs, including retired ones, sorted by storage ID.
     pub fn authorities(&self) -> impl Iterator<Item = &Authority> {
         self.authorities.iter().map(|(_, row)| row.as_ref())
     }
@@ -52,7 +53,7 @@ impl State {
         self.authorities.get(&storage_id.to_owned()).map(Arc::as_ref)
     }
 
-    /// Whether what the CA signed is believed at `now`.
+    /// Whether certificates signed by this CA are trusted at `now`.
     pub fn is_anchor(&self, authority: &Authority, now: Timestamp) -> bool {
         let lasts = authority.retired == Timestamp::default()
             || now < authority.retired.plus_ms(CERTIFICATE_MS);
@@ -77,12 +78,12 @@ impl State {
         self.members.iter().filter_map(move |(who, _)| who.strip_prefix(&prefix))
     }
 
-    /// See [`subject`] and [`serial_subject`].
+    /// Whether the subject is on the deny list. See [`subject`] and [`serial_subject`].
     pub fn is_denied(&self, subject: &str) -> bool {
         self.denial(subject).is_some()
     }
 
-    /// Why somebody is denied, if they are.
+    /// The subject's entry in the deny list, if any.
     pub fn denial(&self, subject: &str) -> Option<&Denial> {
         self.denied.get(&subject.to_owned()).map(Arc::as_ref)
     }
@@ -104,10 +105,11 @@ impl State {
             check_name(token.role, &token.name)?;
         }
         if let Some(known) = self.token(&token.id) {
-            // Proposed twice.
+            // A duplicate proposal is accepted without changes.
             return if known.definition == token { Ok(()) } else { Err(Rejection::TokenDiffers) };
         }
-        // Who comes late with one is told so for a while.
+        // Keep expired tokens for a while, so that a late joiner gets "expired" instead of "not
+        // found".
         let may_stay = self.is_at(LEVEL_SECOND) && self.tokens.len() < TOKENS_MAX;
         let stays_ms = if may_stay { TOKEN_MS_MAX } else { 0 };
         let over = self.tokens().filter(|known| known.expires.plus_ms(stays_ms) <= turn.now);
@@ -154,21 +156,23 @@ impl State {
             return Err(Rejection::Denied);
         }
         let known = self.member(role, &name);
-        // People and their tools may be away for so long; agents come back under old names.
+        // Users and their tools keep their names for a grace period after the certificate expires.
+        // Agents get no grace period, because new agents reuse old names.
         let away = role != Role::Agent && self.is_at(LEVEL_SECOND);
         let away_ms = if away { RETURN_MS } else { 0 };
         let taken =
             known.is_some_and(|known| known.key != key && known.until.plus_ms(away_ms) > turn.now);
         let is_own = known.is_some_and(|known| known.key == key);
         if self.is_granted(&subject(role, &name)) && !is_own && !taken {
-            // Nor does a key that had it take it back by repeating itself.
+            // A name with grants requires a bound token, and a previous owner cannot regain the
+            // name by replaying its request.
             if !bound || token.redeemed.contains_key(&key) {
                 return Err(Rejection::NameGranted);
             }
         }
         match token.redeemed.get(&key) {
             Some(before) if *before != name => return Err(Rejection::TokenName),
-            // Somebody with a token that is bound to the name took it since.
+            // Another key has since taken the name with a bound token.
             Some(_) if taken => return Err(Rejection::MemberDiffers),
             Some(_) => (),
             None if token.uses_left() == 0 => return Err(Rejection::TokenUsedUp),
@@ -191,7 +195,7 @@ impl State {
         Ok(())
     }
 
-    /// The caller has shown a certificate of the key.
+    /// Extends a membership. The caller must have verified a certificate for `key`.
     pub(crate) fn renew_member(
         &mut self,
         turn: &Turn,
@@ -208,7 +212,7 @@ impl State {
         if known.is_some_and(|known| known.key != key) {
             return Err(Rejection::MemberDiffers);
         }
-        // Its key was forgotten before it had a grant: whose name it is nobody knows.
+        // The member's key was evicted before the name got a grant, so the name's owner is unknown.
         if known.is_none() && self.is_granted(&who) {
             return Err(Rejection::NameGranted);
         }
@@ -217,7 +221,8 @@ impl State {
         self.put_member(turn, who, Enrolled { key, until, pool })
     }
 
-    /// Whether the member, `ROLE/ID`, is a client whom a grant, an issuer or a person names.
+    /// Whether the member (`ROLE/ID`) is a client that a grant, an OIDC issuer or a person refers
+    /// to.
     pub(crate) fn is_granted(&self, who: &str) -> bool {
         who.strip_prefix(&subject(Role::Client, "")).is_some_and(|name| {
             self.has_grant(name)
@@ -226,7 +231,8 @@ impl State {
         })
     }
 
-    /// Where the table is full, forgets the member whose certificate was over first.
+    /// Stores a member. If the table is full, evicts the member without grants whose certificate
+    /// expired first.
     fn put_member(&mut self, turn: &Turn, who: String, member: Enrolled) -> Result<(), Rejection> {
         let members = &self.members;
         if members.get(&who).is_none() && members.len() >= MEMBERS_MAX {
@@ -269,7 +275,7 @@ impl State {
         Ok(())
     }
 
-    /// Its coordinator was asked to leave.
+    /// Marks the CA of a removed coordinator as retired.
     pub(crate) fn retire_authority(&mut self, turn: &Turn, storage_id: &str) {
         if let Some(known) = self.authority(storage_id)
             && known.retired == Timestamp::default()
@@ -307,11 +313,11 @@ impl State {
 }
 
 fn check_name(role: Role, name: &str) -> Result<(), Rejection> {
-    // Which cluster it is makes no difference to the name.
+    // The cluster name is a placeholder, because it does not affect validation.
     SpiffeId::new("cluster", role, name).map(|_| ()).map_err(|_| Rejection::MemberName)
 }
 
-/// Without telling by its duration how much of it is right.
+/// Compares two hashes in constant time.
 fn is_same(one: &[u8; 32], other: &[u8; 32]) -> bool {
     one.iter().zip(other).fold(0, |different, (a, b)| different | (a ^ b)) == 0
 }

@@ -1,4 +1,4 @@
-//! The state as rows of bytes, and back: for the image on disk and for snapshots.
+//! Converts the state to and from encoded rows, for the on-disk image and for Raft snapshots.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,11 @@ use steading_model::codec::{Decode, DecodeError, Encode};
 use crate::state::{Meta, State};
 use crate::table::{Row, Table, Write};
 
-/// Key of the one row that is in no table: counters, time, hash chain.
+/// The key of the metadata row, which belongs to no table. It holds the counters, the time and the
+/// hash chain.
 const META_KEY: &[u8] = &[0];
 
-/// Why rows are no state. The image is damaged, or of a later version.
+/// Why rows could not be loaded. The image is corrupt or was written by a newer version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
     #[error("the row that holds the counters is missing")]
@@ -32,9 +33,9 @@ pub enum ImageError {
 }
 
 impl State {
-    /// The rows that changed since the last call, each once with its last value:
-    /// what brings an image that held the earlier rows up to date. Empty if nothing
-    /// was applied in between.
+    /// Returns the rows that changed since the last call, each once with its latest value. Writing
+    /// them brings an existing image up to date. Empty if no proposal was applied since the last
+    /// call.
     pub fn take_writes(&mut self) -> Vec<Write> {
         let batches = std::mem::take(&mut self.unsaved.batches);
         if self.unsaved.since == self.meta.applied {
@@ -54,16 +55,16 @@ impl State {
         self.unsaved.batches.iter().map(|batch| batch.len()).sum()
     }
 
-    /// Every row, table by table: the whole image.
+    /// Every encoded row, table by table. Together they form a complete image.
     pub fn rows(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
         std::iter::once((META_KEY.to_vec(), self.meta.to_bytes())).chain(self.encoded())
     }
 
-    /// The state that has these rows, in any order; the empty one for none.
+    /// Builds a state from encoded rows in any order. No rows yield the empty state.
     ///
     /// # Errors
     ///
-    /// [`ImageError`] for rows that are none of a state. Never panics.
+    /// Returns an [`ImageError`] if the rows are not a valid state. Never panics.
     pub fn from_rows(
         rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
     ) -> Result<Self, ImageError> {
@@ -96,7 +97,7 @@ impl State {
         read(table, self.load_row(table, key, row).ok_or(ImageError::Table(Some(table)))?)
     }
 
-    /// Rows that name themselves must stand under that name.
+    /// Checks that every row that contains its own ID is stored under that ID.
     fn check_keys(&self) -> Result<(), ImageError> {
         fn check<R: Row>(
             table: &Table<R>,

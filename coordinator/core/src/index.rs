@@ -1,6 +1,8 @@
-//! What is derived from the rows to find them fast. Never stored: each index is a
-//! function of the rows alone, kept by telling it of every row's old and new
-//! value, so that undoing a write or loading an image needs no code of its own.
+//! Secondary indexes over the rows.
+//!
+//! Indexes are never stored. Each index depends only on the rows, and is updated from the old and
+//! new value of every row written. Undoing a write and loading an image can therefore use the same
+//! update code.
 
 use imbl::{OrdMap, OrdSet};
 use steading_model::limits::PRIORITY_STEP_MS;
@@ -13,22 +15,22 @@ use crate::proposal::Lease;
 use crate::rows::{Agent, Answered, Claim, ClaimKey, Job, JobStatus, RequestKey, Run, Waiter};
 use crate::tenancy::{Limits, Project};
 
-/// Jobs of its run that a job lets others go before for, at most: those of a day.
+/// The cap on a job's fairness penalty, in jobs. At one minute per job, this is one day.
 const AHEAD_MAX: u32 = 1_440;
 
-/// What a client holds.
+/// One client's use of the tables that all clients share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Share {
-    /// Runs of its own that go on.
+    /// The client's runs in progress.
     pub(crate) runs: usize,
-    /// Jobs and artifacts of these.
+    /// The jobs and artifacts of those runs.
     pub(crate) rows: usize,
-    /// Request ids that are remembered.
+    /// The client's remembered request IDs.
     pub(crate) requests: usize,
 }
 
 impl Share {
-    /// What the run takes of it.
+    /// The usage of one run, which is zero once the run has ended.
     pub(crate) fn of(run: &Run) -> Self {
         if run.has_ended() {
             return Self::default();
@@ -43,20 +45,21 @@ impl Share {
     }
 }
 
-/// What a project has of the farm.
+/// A project's current use of the farm.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Runs that the state knows.
+    /// All retained runs, whether finished or not.
     pub runs: u32,
-    /// Of these, the ones that have ended.
+    /// The retained runs that have finished.
     pub finished: u32,
-    /// Jobs and artifacts of these.
+    /// The jobs and artifacts of the finished runs.
     pub finished_rows: u32,
-    /// Jobs that wait, for an agent or for their group: of trusted and own runs, and of foreign ones.
+    /// Jobs that wait for an agent or a concurrency group. Index 0 counts trusted and regular runs,
+    /// and index 1 counts untrusted runs.
     pub queued: [u32; 2],
-    /// Jobs that hold a lease, likewise.
+    /// Leased jobs, indexed like `queued`.
     pub leased: [u32; 2],
-    /// Request ids that are remembered.
+    /// The project's remembered request IDs.
     pub requests: u32,
 }
 
@@ -70,7 +73,7 @@ impl Load {
     }
 
     fn replace(&mut self, old: Self, new: Self) {
-        // An image may say anything.
+        // Use wrapping arithmetic, because a corrupt image can contain any values.
         let sum = |all: u32, old, new| all.wrapping_add(new).wrapping_sub(old);
         self.runs = sum(self.runs, old.runs, new.runs);
         self.finished = sum(self.finished, old.finished, new.finished);
@@ -83,21 +86,21 @@ impl Load {
     }
 }
 
-/// Where a run's jobs count in a [`Load`].
+/// The index for this trust level in the `queued` and `leased` arrays of a [`Load`].
 pub(crate) fn side(trust: Trust) -> usize {
     usize::from(trust == Trust::Foreign)
 }
 
-/// Jobs that are alike to the dispatcher: where the first of a lane cannot be
-/// placed, none of it can.
+/// A group of queued jobs with identical placement requirements. If the first job of a lane cannot
+/// be placed, no job of the lane can.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lane {
     pub(crate) labels: Vec<String>,
     pub(crate) resources: Resources,
-    /// The only kind of machine that will do.
+    /// The required machine type (spot or on-demand), or `None` if either is acceptable.
     pub(crate) provisioning: Option<Provisioning>,
-    /// A matrix that bounds its parallel legs has a lane of its own, which is
-    /// full when the bound is reached.
+    /// The run and job key of a matrix with `max-parallel`. Each such matrix has its own lane,
+    /// which is blocked while the limit is reached.
     pub(crate) bounded: Option<(RunId, String)>,
 }
 
@@ -118,13 +121,13 @@ impl Lane {
     }
 }
 
-/// A job's place in the queue. Never changes while it waits, so that ageing costs
-/// nothing: everybody ages alike.
+/// A job's sort key in the queue. The key is fixed while the job waits. All jobs age at the same
+/// rate, so aging needs no updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
-    /// When it was queued, milliseconds, each step of priority [`PRIORITY_STEP_MS`] earlier, and
-    /// as much later for each job of its run ahead of it: so a small run goes between the jobs
-    /// of a large one, and yet each job's turn comes.
+    /// The job's effective queue time, in milliseconds. Each priority step makes it
+    /// [`PRIORITY_STEP_MS`] earlier, and each unfinished job ahead in the same run makes it that
+    /// much later. A small run is thus interleaved with a large run, and no job starves.
     pub(crate) turn: i64,
     pub(crate) job: JobId,
 }
@@ -138,12 +141,12 @@ impl Place {
     }
 }
 
-/// What the leases of an agent take of it.
+/// The slots and resources that an agent's leases use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) slots: u32,
-    /// Summed wide: an agent's own numbers are checked before each grant, but an
-    /// index must hold whatever an image says.
+    /// The sums use 64 bits because a corrupt image may exceed the agent's capacity, which is
+    /// otherwise checked before each lease is granted.
     pub(crate) cpu_milli: u64,
     pub(crate) memory_mib: u64,
 }
@@ -164,15 +167,15 @@ impl Usage {
     }
 }
 
-/// How a lease takes part in a claim.
+/// A lease's role in a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Part {
     Holds,
-    /// At this place of the line.
+    /// The lease waits at this position in the claim's queue.
     Waits(u64),
 }
 
-/// Which of the lists of runs a run is in.
+/// Determines which run indexes contain a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Unsealed,
@@ -192,35 +195,36 @@ impl Standing {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Index {
-    /// Queued jobs that may be placed: their runs are sealed, and nothing waits for a group. By
-    /// whose they are, for projects take turns.
+    /// The jobs that may be placed: their runs are sealed and they wait for no concurrency group.
+    /// Each lane is split by project, because projects take turns.
     pub(crate) queue: OrdMap<Lane, OrdMap<ProjectName, OrdSet<Place>>>,
     pub(crate) queue_len: usize,
-    /// Queued jobs that wait for their groups, or will.
+    /// Queued jobs that wait, or will wait, for a concurrency group or an environment.
     pub(crate) waiting: OrdSet<(RunId, JobId)>,
     pub(crate) jobs_by_run: OrdSet<(RunId, JobId)>,
     pub(crate) jobs_by_version: OrdSet<(RunId, u64, JobId)>,
     pub(crate) legs: OrdMap<(RunId, String, u32), JobId>,
     pub(crate) leases: OrdSet<(AgentId, JobId)>,
     pub(crate) usage: OrdMap<AgentId, Usage>,
-    /// Leases of an agent by whose jobs they are for.
+    /// The number of leases that each agent holds, per project.
     pub(crate) served: OrdMap<AgentId, OrdMap<ProjectName, u32>>,
     pub(crate) agents_by_name: OrdMap<String, AgentId>,
-    /// What each client holds of what all share; none that holds nothing.
+    /// Each client's use of the shared tables. Clients with no usage have no entry.
     pub(crate) shares: OrdMap<Principal, Share>,
-    /// What all clients hold together.
+    /// The total usage of all clients.
     pub(crate) shared: Share,
-    /// Runs that go on.
+    /// Runs in progress.
     pub(crate) open: OrdSet<RunId>,
-    /// Of these, the ones still to be sealed, oldest first.
+    /// Runs in progress that are not sealed yet, oldest first.
     pub(crate) unsealed: OrdSet<(Timestamp, RunId)>,
-    /// Runs that have ended, oldest end first.
+    /// Finished runs, sorted by finish time.
     pub(crate) finished: OrdSet<(Timestamp, RunId)>,
-    /// The same by project.
+    /// Finished runs, sorted by project and then by finish time.
     pub(crate) finished_of: OrdSet<(ProjectName, Timestamp, RunId)>,
-    /// None that has nothing.
+    /// Each project's load. Projects with no load have no entry.
     pub(crate) loads: OrdMap<ProjectName, Load>,
-    /// Projects that bound their slots or their ended runs, or are being removed (true).
+    /// Projects that limit their slots or their retained runs, or that are being removed. The flag
+    /// is true for a project that is being removed.
     pub(crate) limited: OrdMap<ProjectName, (Limits, bool)>,
     pub(crate) requests_by_age: OrdSet<(Timestamp, RequestKey)>,
     pub(crate) claims_by_lease: OrdMap<Lease, OrdMap<ClaimKey, Part>>,
@@ -228,7 +232,8 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// The run's row changed. Its jobs' places are kept by [`Index::set_queued`].
+    /// Updates the indexes after a run's row changed. [`Index::set_queued`] maintains the queue
+    /// entries of the run's jobs.
     pub(crate) fn run(&mut self, old: Option<&Run>, new: Option<&Run>) {
         if let Some(run) = new.or(old) {
             let shares = [old, new].map(|run| run.map_or_else(Share::default, Share::of));
@@ -271,7 +276,7 @@ impl Index {
         }
     }
 
-    /// What a client holds changed by what one row is of it.
+    /// Updates a client's usage with one row's old and new contribution.
     fn share(&mut self, client: &Principal, [old, new]: [Share; 2]) {
         if old == new {
             return;
@@ -286,7 +291,7 @@ impl Index {
         }
     }
 
-    /// What a project has changed by what one row is of it.
+    /// Updates a project's load with one row's old and new contribution.
     fn load(&mut self, project: &ProjectName, [old, new]: [Load; 2]) {
         if old == new {
             return;
@@ -298,7 +303,7 @@ impl Index {
         }
     }
 
-    /// The project's row is this now.
+    /// Updates the indexes after a project's row changed.
     pub(crate) fn project(&mut self, name: &ProjectName, row: Option<&Project>) {
         match row.filter(|it| it.removed || it.limits.slots > 0 || it.limits.kept > 0) {
             Some(row) => self.limited.insert(name.clone(), (row.limits, row.removed)),
@@ -306,7 +311,7 @@ impl Index {
         };
     }
 
-    /// The event's row is this now.
+    /// Updates the indexes after an event's row changed.
     pub(crate) fn event(&mut self, key: EventKey, row: Option<&Event>) {
         match row.is_some_and(Event::is_open) {
             true => self.open_events.insert(key),
@@ -314,7 +319,7 @@ impl Index {
         };
     }
 
-    /// The row of a job of this run changed.
+    /// Updates the indexes after a job's row changed. `run` is the job's run.
     pub(crate) fn job(&mut self, old: Option<&Job>, new: Option<&Job>, run: Option<&Run>) {
         if let Some(job) = old {
             self.jobs_by_version.remove(&(job.run, job.version, job.id));
@@ -398,7 +403,7 @@ impl Index {
         }
     }
 
-    /// Puts a job of the run into the queue or takes it out.
+    /// Adds a job to the queue, or removes it.
     pub(crate) fn set_queued(&mut self, job: &Job, run: &Run, queued: bool) {
         let (lane, project) = (Lane::of(job), project_of(run));
         if queued {

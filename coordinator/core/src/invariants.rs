@@ -1,4 +1,5 @@
-//! What must hold in every state. Slow: for tests, the simulator and `doctor`.
+//! Checks the invariants of a state. The checks are slow, and are meant for tests, the simulator
+//! and `stead doctor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +13,11 @@ use crate::rows::{Job, JobCounts, JobStatus, Member, Run};
 use crate::state::State;
 
 impl State {
-    /// Checks that the rows agree with each other and the indices with the rows.
+    /// Checks that the rows are consistent with each other and that the indexes match the rows.
     ///
     /// # Errors
     ///
-    /// Says what is wrong. Any error is a bug, or a damaged image.
+    /// Describes the first violation. Any error indicates a bug or a corrupt image.
     pub fn check_invariants(&self) -> Result<(), String> {
         let again = Self::from_rows(self.rows()).map_err(|error| error.to_string())?;
         ensure(again == *self, || "rows or indices differ from what they are built from".into())?;
@@ -41,7 +42,7 @@ impl State {
         }
         for ((run, name), artifact) in self.artifacts.iter() {
             ensure(self.run(*run).is_some(), || format!("artifact `{name}` of {run} has no run"))?;
-            // It may have been planned anew since.
+            // The artifact's job may be missing, because a retry may have planned it again.
             let job = self.job(artifact.job).is_none_or(|job| job.run == *run);
             ensure(job, || format!("artifact `{name}` of {run} is another run's job's"))?;
         }
@@ -101,7 +102,8 @@ impl State {
         Ok(())
     }
 
-    /// Whether legs of the key name different bounds, which only a broken planner does.
+    /// Whether the jobs of one matrix have different `max-parallel` values, which only a faulty
+    /// planner produces.
     fn max_parallel_differs(&self, run: RunId, key: &str) -> bool {
         let legs = self.jobs_of(run).filter(|job| job.definition.key == key);
         let bounds: BTreeSet<u32> = legs.map(|job| job.definition.max_parallel).collect();
@@ -165,8 +167,8 @@ impl State {
         Ok(())
     }
 
-    /// A group has one holder, which goes on, and holds it to its end; whoever could go on
-    /// but for its group stands in line for it.
+    /// Checks that each concurrency group has one active holder, and that every member that waits
+    /// only for a group is in that group's queue.
     fn check_groups(&self) -> Result<(), String> {
         let mut members: BTreeMap<Member, bool> = BTreeMap::new();
         for (key, group) in self.groups.iter() {
@@ -219,7 +221,8 @@ impl State {
         ensure(members.is_empty(), || format!("{members:?} left a group"))
     }
 
-    /// A job that deploys has a request until it ends, runs only when that has begun, and has its target alone.
+    /// Checks that a deployment job has a request until it ends, is leased only after that request
+    /// has started, and holds its target exclusively.
     fn check_deploys(&self) -> Result<(), String> {
         for (id, _) in self.deploys.iter() {
             let job = self.job(*id).ok_or_else(|| format!("{id} is gone, but deploys"))?;

@@ -39,13 +39,15 @@ impl State {
         let decided = job.decided.take().or_else(|| self.label_by_trust(run, &mut job.labels));
         at_most("number of labels of the job", job.labels.len(), LABELS_MAX)?;
         let (size_max, deploy) = (JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX, job.deploy.take());
-        // As the version before counts it, which has no bytes for the last three fields.
+        // Subtract three fields that older versions do not encode, so that all versions reach the
+        // same decision.
         at_most("size in bytes of the job definition", job.to_bytes().len() - 3, size_max)?;
         if job.locks().is_some() {
             self.check_level(LEVEL_SIXTH)?;
         }
         if !self.is_at(LEVEL_SIXTH) {
-            // An earlier replica skips them, and would lack them after its upgrade.
+            // Clear these fields, because an older replica ignores them and would lack them after
+            // its upgrade.
             (job.outlives_cancel, job.goes_back) = (false, false);
         }
         let there = self.leg(run, &job.key, job.leg);
@@ -90,10 +92,12 @@ impl State {
         self.edit_run(turn, run, |run| run.counts.total += 1);
         turn.dispatch = true;
         if self.job(id).is_some_and(|it| it.definition.goes_back) {
-            // Its run may have joined its group before its first plan.
+            // The run may have joined its concurrency group before its first plan revealed that it
+            // is a rollback.
             self.ask_for_way(turn, Member::Run { run });
         }
-        // Also of one that ends at once: a retry must not let it run unasked.
+        // Store the deployment even if the job ends immediately, so that a retry cannot bypass the
+        // environment's rules.
         if let Some(definition) = deploy.clone() {
             self.check_level(LEVEL_SIXTH)?;
             at_most(
@@ -115,8 +119,8 @@ impl State {
         Ok(())
     }
 
-    /// A foreign run's job asks for labels that only agents for strangers bear. No other job may: how
-    /// that one ends.
+    /// Prefixes the labels of an untrusted job, so that it matches only agents that accept
+    /// untrusted jobs. Returns a failure if the job itself specifies a label with that prefix.
     fn label_by_trust(&self, run: RunId, labels: &mut Vec<String>) -> Option<Outcome> {
         let trust = self.run(run)?.definition.tenancy.as_ref()?.trust;
         if let Some(label) = labels.iter().find(|label| label.starts_with(FOREIGN_PREFIX)) {
@@ -124,14 +128,14 @@ impl State {
             return Some(Outcome::failure(FailureClass::Config, &message));
         }
         if trust == Trust::Foreign {
-            // One without labels would fit everywhere.
+            // A job without labels would match every agent.
             labels.extend(labels.is_empty().then(|| "self-hosted".to_owned()));
             labels.iter_mut().for_each(|label| label.insert_str(0, FOREIGN_PREFIX));
         }
         None
     }
 
-    /// Ends a job that has not ended. Its lease must be gone already.
+    /// Finishes a job. The job must be unfinished, and its lease must already have ended.
     pub(crate) fn finish_job(&mut self, turn: &mut Turn, id: JobId, mut outcome: Outcome) {
         outcome.message = head(&outcome.message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
         let Some(job) = self.job(id) else { return };
@@ -159,7 +163,7 @@ impl State {
         }
     }
 
-    /// A leg failed: the other legs that fail fast have no point any more.
+    /// Marks a matrix as failed and cancels its other `fail-fast` jobs.
     fn fail_matrix(&mut self, turn: &mut Turn, run: RunId, key: &str) {
         let matrix = (run, key.to_owned());
         let row = self.matrices.get(&matrix).map(|row| Matrix::clone(row)).unwrap_or_default();
@@ -170,7 +174,8 @@ impl State {
         }
     }
 
-    /// What is to be said of a job's end. The outcome of one that was cancelled while it ran does not know why.
+    /// The message to show for a finished job. A job that `fail-fast` cancelled while it was
+    /// running has no reason in its outcome, so the reason is inferred here.
     pub fn why_ended(&self, job: &Job) -> String {
         let Some(outcome) = job.outcome() else { return String::new() };
         let has_failed_before = |leg: &Job| {
@@ -186,14 +191,16 @@ impl State {
         if is_for_sibling { Notes::Current.fail_fast() } else { outcome.message.clone() }
     }
 
-    /// The jobs of one key.
+    /// The run's jobs that have this key: one job, or all jobs of a matrix.
     pub(crate) fn legs_of(&self, run: RunId, key: &str) -> impl Iterator<Item = &Job> {
         let (first, last) = ((run, key.to_owned(), 0), (run, key.to_owned(), u32::MAX));
         self.index.legs.range(first..=last).filter_map(|(_, job)| self.job(*job))
     }
 
-    /// Whether a cancel without force leaves it alone. Never one that still asks to deploy, nor a rollout, which a cancel
-    /// sends back; and a forge decides by itself.
+    /// Whether the job survives a cancellation that is not forced.
+    ///
+    /// Never true for a job that still waits for environment rules, for a rollout (a cancellation
+    /// rolls it back), or for an ephemeral runner (the forge decides).
     pub(crate) fn outlives_cancel(&self, job: &Job) -> bool {
         job.definition.outlives_cancel
             && self.stage_of(job.id) != Some(RequestStage::Asks)
@@ -201,12 +208,13 @@ impl State {
             && self.run(job.run).is_some_and(|run| !run.definition.is_hired())
     }
 
-    /// Ends a queued job; asks a leased one to end; leaves the others.
+    /// Cancels a queued job immediately, or signals the agent of a leased job. Does nothing if the
+    /// job has finished or is already being cancelled.
     pub(crate) fn cancel_job(&mut self, turn: &mut Turn, id: JobId, why: &str) {
         let Some(job) = self.job(id) else { return };
         match job.status {
             JobStatus::Queued => {
-                // Room may have been kept for it.
+                // Run the dispatcher, because capacity may have been reserved for this job.
                 turn.dispatch |= !job.waits;
                 self.finish_job(turn, id, cancelled(why));
             }

@@ -1,4 +1,4 @@
-//! Leases: granted, lost, given back, reported.
+//! Grants, expires, releases and completes leases, and decides whether a job gets another attempt.
 
 use steading_model::limits::{
     ASSIGNMENTS_PER_PROPOSAL_MAX, INFRASTRUCTURE_RETRIES_MAX, PREEMPTIONS_MAX,
@@ -22,8 +22,8 @@ impl State {
         let max = ASSIGNMENTS_PER_PROPOSAL_MAX;
         at_most("number of assignments in a proposal", assignments.len(), max)?;
         for assignment in assignments {
-            // The dispatcher chose on a version that may be stale by now. The choice is
-            // checked here, where every replica gets the same answer.
+            // The dispatcher chose from a snapshot that may be stale, so check the choice again
+            // here, where every replica reaches the same result.
             let why = match self.check_assignment(assignment) {
                 Ok(()) if self.begin_deploy(turn, assignment.job) => {
                     self.grant(turn, assignment);
@@ -86,7 +86,7 @@ impl State {
         Ok(())
     }
 
-    /// Whether as many legs of the job's key are leased as may be.
+    /// Whether the job's matrix has reached its `max-parallel` limit.
     pub fn is_at_max_parallel(&self, job: &Job) -> bool {
         let max = job.definition.max_parallel;
         let leased = || {
@@ -98,8 +98,8 @@ impl State {
 
     fn grant(&mut self, turn: &mut Turn, assignment: &Assignment) {
         let Assignment { job: id, agent, incarnation } = *assignment;
-        // Counted, not drawn at random: never used again, so that a late report of an
-        // old attempt cannot pass for a report of the new one.
+        // Epochs come from a counter and are never reused, so a late report from an old attempt
+        // cannot pass as a report from the new attempt.
         let epoch = if has_bug!(ReuseId) {
             let in_use = self.leased().filter_map(Job::lease).map(|lease| lease.epoch);
             in_use.max().unwrap_or_default().next()
@@ -111,7 +111,7 @@ impl State {
             job.status = JobStatus::Leased { agent, incarnation, epoch, cancelling: false };
             job.attempts += 1;
             job.began_side_effects = false;
-            // What had its turn once is not to wait for it again.
+            // Clear the fairness penalty so that a retry does not pay it twice.
             job.ahead = 0;
             job.agent = Some(agent);
             job.started = turn.now;
@@ -138,7 +138,7 @@ impl State {
         Ok(())
     }
 
-    /// Ends a lease that is held, by no doing of the job's.
+    /// Ends a lease for a reason that is not the job's fault, and retries the job if possible.
     pub(crate) fn lose(&mut self, turn: &mut Turn, lease: Lease, why: &str) {
         let cancelling = self.is_cancelling(lease);
         let Some((agent, incarnation)) = self.end_lease(turn, lease) else { return };
@@ -146,7 +146,8 @@ impl State {
         if cancelling {
             self.finish_job(turn, lease.work.job, cancelled(&self.notes().job_cancelled()));
         } else {
-            // Its machine went before it could give the job back.
+            // If the agent had announced its shutdown, its machine was preempted before it could
+            // hand the job back.
             let had_notice = self.agent(agent).is_some_and(|it| it.leaves != Default::default());
             let class = match had_notice && self.is_at(LEVEL_SEVENTH) {
                 true => FailureClass::Preempted,
@@ -156,7 +157,8 @@ impl State {
         }
     }
 
-    /// Ends a lease that another group gave: not the job's doing, and not counted.
+    /// Ends a lease that the previous cluster granted before a restore. This does not count against
+    /// the job's retry limits.
     pub(crate) fn end_with_its_group(&mut self, turn: &mut Turn, lease: Lease) {
         let cancelling = self.is_cancelling(lease);
         if self.end_lease(turn, lease).is_none() {
@@ -168,7 +170,8 @@ impl State {
                 self.cancel_after_restore(turn, lease.work.job);
             }
             false if self.may_deploy_again(lease.work.job) => self.requeue(turn, lease.work.job),
-            // It may have gone well: as a failure it would set off the jobs that take it back.
+            // Cancel the job instead of failing it. The deployment may have succeeded, and a
+            // failure would trigger the jobs that undo it.
             false => self.finish_job(
                 turn,
                 lease.work.job,
@@ -189,10 +192,10 @@ impl State {
         let job = lease.work.job;
         match (started || self.began_side_effects(job), class) {
             _ if cancelling => self.finish_job(turn, job, cancelled(&self.notes().job_cancelled())),
-            // Nothing was tried, so nothing is counted.
+            // The job never started, so this does not count against its retry limits.
             (false, class) if class.is_infrastructure() => self.requeue(turn, job),
-            // This agent cannot do it, another may. Counted, so that a job that no agent
-            // wants ends some day.
+            // Another agent may be able to start the job. The attempt counts, so that a job that
+            // every agent rejects eventually fails.
             (false, class) => {
                 let outcome = Outcome::failure(class, &self.notes().no_agent_could_start());
                 self.retry_or_finish(turn, lease.work, outcome);
@@ -222,7 +225,8 @@ impl State {
         self.end_lease(turn, lease).ok_or(Rejection::LeaseStale)?;
         let failed = outcome.conclusion == Conclusion::Failure;
         let farms_fault = failed && outcome.class.is_some_and(FailureClass::is_infrastructure);
-        // A job whose own time was over counts as cancelled, but nobody else's doing.
+        // A job that timed out concludes as cancelled, but the timeout is the job's own failure and
+        // is eligible for its retries.
         let timed_out = outcome.class == Some(FailureClass::Timeout) && self.is_at(LEVEL_SECOND);
         if outcome.conclusion == Conclusion::Success {
             self.drop_lost_artifacts(turn, lease.work.job);
@@ -243,8 +247,8 @@ impl State {
         Ok(())
     }
 
-    /// Frees what the lease holds, and tells who held it. The caller says at once
-    /// what becomes of the job, which still looks leased.
+    /// Frees everything that the lease holds, and returns the agent that held it. The job's status
+    /// is still `Leased`, so the caller must requeue or finish the job immediately.
     pub(crate) fn end_lease(
         &mut self,
         turn: &mut Turn,
@@ -278,12 +282,12 @@ impl State {
         self.edit_run(turn, run, |run| run.counts.leased = count(run.counts.leased));
     }
 
-    /// After the end of a lease: another attempt as long as the farm may still try,
-    /// else the end of the job.
+    /// Requeues a job after an infrastructure failure if it may be retried, and finishes the job
+    /// otherwise.
     fn retry_or_finish(&mut self, turn: &mut Turn, work: Work, outcome: Outcome) {
         let Some(job) = self.job(work.job) else { return };
         let preempted = outcome.class == Some(FailureClass::Preempted);
-        // Nobody's fault, and the rule where machines are cheap: counted apart.
+        // Preemptions have their own limit, because they are routine on spot machines.
         let apart = preempted && self.is_at(LEVEL_SECOND);
         let left = match apart {
             true => job.preemptions < PREEMPTIONS_MAX,
@@ -319,8 +323,8 @@ impl State {
         }
     }
 
-    /// After a report: another attempt if the job failed and its pipeline gives it one,
-    /// else the end of the job.
+    /// Requeues a job that failed and has workflow-configured retries left, and finishes the job
+    /// otherwise.
     fn user_retry_or_finish(
         &mut self,
         turn: &mut Turn,

@@ -6,7 +6,7 @@
 //! # Design
 //!
 //! - All changes between two releases share one level. The behavior of a released level never
-//!   changes. The seeded scenarios in `tests/fuzz.rs` check this.
+//!   changes. The seeded scenarios in `tests::fuzz` check this.
 //! - Two versions can hash the same row differently, because the newer version may have added
 //!   fields. Coordinators normally compare a hash chain of the rows that they write, but they skip
 //!   the comparison while any coordinator supports a level above the cluster's level.
@@ -15,63 +15,73 @@
 
 use crate::proposal::{NewRun, Promotion, Proposal};
 
-/// The level that a new group has.
+/// The initial feature level of a new cluster.
 pub(crate) const LEVEL_FIRST: u32 = 1;
 
-/// From here on counts what is newer than 0.1.0: whose artifacts are, how clients share and runs
-/// take turns, what preemptions, timeouts and priorities do, that attempts keep their results,
-/// and that the time of slots is counted.
+/// The first level after release 0.1.0. Adds artifact ownership, per-client quotas, fair ordering
+/// between runs, stored results for earlier attempts, and slot time accounting. Also changes how
+/// preemptions, timeouts and priorities are handled.
 pub const LEVEL_SECOND: u32 = 2;
 
-/// From here on projects are rows, with grants, secrets and limits, and runs are trusted, own or
-/// foreign.
+/// Adds projects, with their grants, secrets and limits, and the trust levels of runs.
 pub const LEVEL_THIRD: u32 = 3;
 
-/// From here on there are bridges to the CI of forges.
+/// Adds runner bridges.
 pub const LEVEL_FOURTH: u32 = 4;
 
-/// From here on events of forges start runs, and there is a page.
+/// Adds runs that are started by forge events, and sessions for the web UI.
 pub const LEVEL_FIFTH: u32 = 5;
 
-/// From here on jobs deploy to environments that are rows, and there are releases and an audit trail.
+/// Adds environments, releases and the audit trail.
 pub const LEVEL_SIXTH: u32 = 6;
 
-/// From here on who falls silent after a notice was preempted, artifacts of lost attempts go, and force ends steps.
-/// It also sets this version apart from the builds of the sixth level, which hashed their rows each in its way.
+/// Changes three behaviors:
+///
+/// - An agent that is lost after a preemption notice counts as preempted.
+/// - Artifacts of lost attempts are removed.
+/// - A forced cancellation stops running steps.
+///
+/// This level also excludes the level 6 builds, which did not all hash their rows in the same way.
 pub(crate) const LEVEL_SEVENTH: u32 = 7;
 
-/// From here on no limit of its project refuses a rollback.
+/// Exempts rollbacks from project limits.
 pub(crate) const LEVEL_EIGHTH: u32 = 8;
 
-/// From here on a job knows in which attempt of its run it was queued.
+/// Records the run attempt in which each job was queued.
 pub(crate) const LEVEL_NINTH: u32 = 9;
 
-/// From here on a submission may ask for a part of its pipeline, of which an earlier leader would plan all. Nothing changes in `apply`.
+/// Allows partial runs, for which an older leader would plan the whole workflow. Does not change
+/// `apply`.
 pub const LEVEL_TENTH: u32 = 10;
 
-/// From here on a retry notes who asked for it, may have another concurrency group, and frees the names of the artifacts of what it repeats.
-/// Deploys keep the order of their legs, promotions and groups, a rollback passes what has not begun, and one that is stuck knows what it leaves.
+/// Changes retries and the ordering of deployments:
+///
+/// - A retry records its requester, can change the run's concurrency group, and frees the artifact
+///   names of the jobs that it repeats.
+/// - Deployments keep the order of their matrix jobs, promotions and concurrency groups.
+/// - A rollback overtakes deployments that have not started.
+/// - A stuck rollback remembers the release that it was leaving.
 pub const LEVEL_ELEVENTH: u32 = 11;
 
-/// From here on a run that was retried does not deploy over one that was asked for after that retry, and where all stay in line none
-/// passes an earlier run that waits at another gate.
+/// A retried run does not deploy over a deployment that was requested after the retry. With
+/// `queue: max`, a run does not overtake an earlier run that is waiting for another environment.
 pub(crate) const LEVEL_TWELFTH: u32 = 12;
 
-/// From here on the leader may take back that the windows of an environment are open.
+/// Lets the leader revoke an environment's freeze-free period before that period ends.
 pub const LEVEL_THIRTEENTH: u32 = 13;
 
-/// From this level on, the messages that are stored in rows use their current wording. See
-/// `notes.rs`.
+/// Switches the messages that are stored in rows to their current wording. See `StoredMessages`.
 pub const LEVEL_FOURTEENTH: u32 = 14;
 
-/// The newest level that this version knows. Replicas and coordinators are told it when they
-/// are made, so that the tests of upgrades can make some of the next version: what this
-/// one is to that, its predecessor was to this.
+/// The newest feature level that this version supports. Replicas and coordinators receive the level
+/// as a constructor argument, so that upgrade tests can simulate the next version.
 pub const FEATURE_LEVEL: u32 = LEVEL_FOURTEENTH;
 
 impl Proposal {
-    /// The level from which on it may be proposed. Every kind is named: one that is forgotten
-    /// would get into a log that other replicas cannot read.
+    /// The lowest feature level at which this proposal may be submitted.
+    ///
+    /// The match is deliberately exhaustive. A kind of proposal that got too low a level by default
+    /// could enter a log that older replicas cannot read.
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
@@ -102,7 +112,8 @@ impl Proposal {
             | Self::Hire { .. }
             | Self::BeginHire { .. }
             | Self::SettleHires { .. } => LEVEL_FOURTH,
-            // A replica that skips the field would lead later, and take a fork's run for any other.
+            // An older replica would ignore `tenancy`. If it later became leader, it would treat a
+            // fork's run like any other run.
             Self::AdmitRun { run: NewRun { tenancy: Some(_), .. }, .. }
             | Self::FoundAnew { held: true, .. }
             | Self::Resume

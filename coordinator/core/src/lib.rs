@@ -1,10 +1,10 @@
-//! The replicated state machine: pure, synchronous, deterministic.
+//! The replicated state machine. This crate is synchronous and deterministic, and performs no I/O.
 //!
-//! [`State::apply`] is the one way in; what it returns is to be done by others.
-//! [`placement::place`] decides who should run what on a version of the state,
-//! and its decisions come back as a proposal that is checked like any other.
+//! [`State::apply`] is the only way to change the state. It returns effects, which the caller
+//! carries out. [`placement::place`] chooses agents for jobs from a snapshot of the state. Those
+//! choices are submitted as a proposal, which `apply` validates like any other.
 
-/// Whether a bug is there on purpose; never in a product. See [`mutation`].
+/// Whether a test has injected the named bug. Always false in production builds. See [`mutation`].
 #[cfg(any(test, feature = "testkit"))]
 macro_rules! has_bug {
     ($bug:ident) => {

@@ -1,28 +1,31 @@
-//! Bounds of the replicated tables, small under test, where full tables are part of
-//! the story.
+//! Size limits of the replicated tables. Most limits are much smaller in unit tests, so that
+//! scenarios can fill the tables.
 
 use steading_model::limits;
 
 use crate::effect::Rejection;
 
-/// Expired request ids that one remembered request clears away. More than one, so that
-/// the table shrinks faster than it grows.
+/// Maximum number of expired request IDs that are removed each time a request is remembered. It
+/// exceeds one so that the table can shrink faster than it grows.
 pub(crate) const REQUESTS_FORGOTTEN_MAX: usize = if cfg!(test) { 2 } else { 64 };
 
 pub(crate) const REQUEST_IDS_MAX: usize = if cfg!(test) { 16 } else { limits::REQUEST_IDS_MAX };
 
-/// Jobs, earlier attempts and artifacts beyond which no run begins: what goes on needs room.
+/// No new run is admitted beyond this number of job, attempt and artifact rows. The remaining
+/// capacity is for runs in progress.
 pub(crate) const ROWS_ADMITTED_MAX: usize = JOBS_MAX / 10 * 9;
 
-/// And beyond which ended runs give way, so that nobody is refused for their sake.
+/// Finished runs are removed beyond this number of job, attempt and artifact rows, so that they
+/// never cause a new run to be rejected.
 pub(crate) const ROWS_KEPT_MAX: usize = JOBS_MAX / 4 * 3;
 
-/// The same for runs that have just ended: somebody may still wait to hear how.
+/// Like `ROWS_KEPT_MAX`, but for runs that have just finished. The limit is higher because a client
+/// may still be waiting for the result.
 pub(crate) const ROWS_NEW_MAX: usize = JOBS_MAX / 20 * 17;
 pub(crate) const RUN_NEW_MS: u64 = 60_000;
 
-/// Of these, how many one proposal forgets, and with the last run its jobs: the replica does
-/// nothing else meanwhile, for some 3 microseconds each.
+/// One proposal stops removing runs after this many job, attempt and artifact rows. The last run's
+/// jobs may exceed the limit. Each row blocks the replica for about 3 microseconds.
 pub(crate) const ROWS_PER_RETIREMENT_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
 
 pub(crate) const JOBS_MAX: usize = if cfg!(test) { 120 } else { limits::JOBS_MAX };
@@ -50,7 +53,7 @@ pub(crate) const ATTEMPTS_KEPT_MAX: u64 = if cfg!(test) { 3 } else { limits::ATT
 
 pub(crate) const JOBS_PER_RUN_MAX: usize = if cfg!(test) { 24 } else { limits::JOBS_PER_RUN_MAX };
 
-/// Rows of one month that say who held slots for how long.
+/// Maximum number of slot usage rows per month.
 pub(crate) const USAGE_PER_MONTH_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
 
 pub(crate) const PROJECTS_MAX: usize = if cfg!(test) { 12 } else { 10_000 };
@@ -59,16 +62,16 @@ pub(crate) const GRANTS_MAX: usize = if cfg!(test) { 8 } else { 20_000 };
 
 pub(crate) const GRANTS_PER_PROJECT_MAX: usize = if cfg!(test) { 3 } else { 1_000 };
 
-/// Secrets of a project, and as many variables: GitHub's limit.
+/// Maximum number of secrets per project, and also of variables. This matches GitHub's limit.
 pub(crate) const VALUES_PER_PROJECT_MAX: usize = if cfg!(test) { 3 } else { 100 };
 
-/// Secrets and variables of all projects, bytes.
+/// Maximum total size of the secrets and variables of all projects, in bytes.
 pub(crate) const VALUES_BYTES_MAX: usize = 128 << 20;
 
-/// What a job deploys, encoded, bytes.
+/// Maximum encoded size of a job's deployment settings, in bytes.
 pub(crate) const DEPLOY_BYTES_MAX: usize = 4 << 10;
 
-/// Whether something is within its bound.
+/// Rejects a value that exceeds `max`.
 pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<(), Rejection> {
     if given <= max {
         return Ok(());
@@ -76,15 +79,16 @@ pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<()
     Err(Rejection::Limit { what, given: given as u64, max: max as u64 })
 }
 
-/// Whether there is room for one more of what is nobody's own.
+/// Rejects the addition of an entry to a farm-wide table that already has `max` entries.
 pub(crate) fn one_more(what: &'static str, there: usize, max: usize) -> Result<(), Rejection> {
     if there < max { Ok(()) } else { Err(Rejection::Full { what, max: max as u64 }) }
 }
 
-/// The same of what stays until somebody removes it: to ask again is of no use.
+/// Like `check_capacity`, for entries that stay until a user removes them. The rejection indicates
+/// that retrying will not help.
 pub(crate) fn one_more_kept(what: &'static str, there: usize, max: usize) -> Result<(), Rejection> {
     one_more(what, there, max).map_err(|_| Rejection::Crowded { what, max: max as u64 })
 }
 
-/// Agents whose results are not believed.
+/// Maximum number of quarantined agents.
 pub(crate) const QUARANTINES_MAX: usize = 1_000;

@@ -36,23 +36,28 @@ use crate::rows::{Job, Matrix, Member};
 use crate::state::{State, Step, Turn};
 
 impl NewJob {
-    /// Of a lock: what the keys of its jobs begin with. `fail_fast` gives it the row of a matrix, which notes that it is lost.
+    /// If this job is a lock, returns the key prefix of the jobs that it covers.
+    ///
+    /// A lock sets `fail_fast` so that it gets a `Matrix` row, which records whether the lock was
+    /// lost.
     pub fn locks(&self) -> Option<&str> {
         let is_plain = self.fail_fast && self.leg == 0 && self.deploy.is_none();
-        // That of the called workflow itself has one slash more than its caller's.
+        // The key of the called workflow's own lock has one more slash than the key of its caller's
+        // lock.
         let keys = self.key.strip_suffix('/').filter(|it| it.ends_with('/')).unwrap_or(&self.key);
         (keys.ends_with('/') && is_plain && self.concurrency.is_some()).then_some(keys)
     }
 }
 
 impl State {
-    /// Whether this is a lock that had its group, and was cancelled then.
+    /// Whether the job is a lock that was cancelled while it held its group.
     pub fn is_lost_lock(&self, job: &Job) -> bool {
         job.definition.locks().is_some()
             && self.matrices.get(&(job.run, job.definition.key.clone())).is_some_and(|it| it.failed)
     }
 
-    /// The run and the keys whose jobs a member holds its group for; none for an ordinary job.
+    /// The run and the key prefix of the jobs for which a member holds its group. `None` for an
+    /// ordinary job.
     pub(crate) fn reach_of(&self, member: Member) -> Option<(RunId, &str)> {
         match member {
             Member::Run { run } => Some((run, "")),
@@ -62,7 +67,7 @@ impl State {
         }
     }
 
-    /// The jobs of the run whose keys begin so.
+    /// The run's jobs whose keys start with the prefix `keys`.
     pub(crate) fn jobs_within<'a>(
         &'a self,
         run: RunId,
@@ -73,7 +78,7 @@ impl State {
         legs.filter_map(|(_, job)| self.job(*job))
     }
 
-    /// The run's locks that hold their groups.
+    /// The run's locks that currently hold their groups.
     pub(crate) fn locks_held(&self, run: RunId) -> impl Iterator<Item = &Job> {
         let rows = self.matrices.range((run, String::new())..).take_while(move |it| it.0.0 == run);
         let keys = rows.map(|it| &it.0.1).filter(|key| key.ends_with('/'));
@@ -83,7 +88,7 @@ impl State {
         })
     }
 
-    /// Whether it is a lock whose turn has come.
+    /// Whether the job is a lock that has acquired its group.
     pub(crate) fn holds_on(&self, job: JobId) -> bool {
         let has_passed = |it: &Outcome| it.conclusion == Conclusion::Success;
         self.job(job).is_some_and(|it| {
@@ -91,7 +96,7 @@ impl State {
         })
     }
 
-    /// Its turn has come.
+    /// Marks a lock as acquired by finishing it successfully.
     pub(crate) fn take_lock(&mut self, turn: &mut Turn, lock: JobId) {
         self.finish_job(turn, lock, Outcome::decided(Conclusion::Success, None, ""));
     }
@@ -110,7 +115,8 @@ impl State {
         }
     }
 
-    /// Where a rollback waits for a run with locks, or for one of these: has it looked at whether they make way.
+    /// If `member` is a rollback that waits for a run with locks, or for one of those locks, marks
+    /// that run as changed. `release_finished_locks` then checks whether the locks must yield.
     pub(crate) fn ask_for_way(&mut self, turn: &Turn, member: Member) {
         if let Some((run, _)) = self.holder_for(member).and_then(|it| self.reach_of(it))
             && self.locks_held(run).next().is_some()
@@ -120,8 +126,11 @@ impl State {
         }
     }
 
-    /// Called for every run that an accepted proposal wrote. Who is done leaves before anybody joins: a call's
-    /// successor must not take the place of one that has waited for it.
+    /// Releases the run's locks whose jobs have all finished, and cancels locks that block a
+    /// rollback. Called for every run that an accepted proposal wrote.
+    ///
+    /// Releases are processed before joins, so that the run's next called workflow does not
+    /// displace a member that was already waiting.
     pub(crate) fn give_locks_back(&mut self, turn: &mut Turn, id: RunId) {
         if self.run(id).is_none_or(|run| run.is_plan_due() && !has_bug!(LockGoesEarly)) {
             return;
@@ -134,7 +143,8 @@ impl State {
             if open.peek().is_none() {
                 turn.steps.push_front(Step::Leave(member));
             } else if open.all(|job| self.stage_of(job.id) == Some(RequestStage::Asks)) {
-                // It keeps its run from giving that one's group back, too.
+                // The lock also stops its run from releasing the run's own group, so check both
+                // groups.
                 let keys = [member, Member::Run { run: id }].map(|it| Some(self.group_of(it)?.0));
                 let wanted = keys.into_iter().flatten().find_map(|key| {
                     let by = self.group(&key)?.pending.iter().find(|it| self.goes_back(**it))?;
@@ -146,7 +156,8 @@ impl State {
         }
         for (lock, why) in in_the_way {
             self.lose_lock(turn, lock, &why);
-            // Once more, for it may be done now.
+            // Queue another step so that the lock is checked again, because its jobs may all have
+            // finished now.
             turn.steps.push_back(Step::Join(Member::Job { job: lock }));
         }
     }

@@ -1,5 +1,5 @@
-//! Rows of who belongs to the farm: the coordinators and their CAs, join tokens, members, and whom nobody is to
-//! believe any more.
+//! Row types for membership of the farm: coordinators and their CAs, join tokens, enrolled members
+//! and the deny list.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,23 @@ use steading_model::{Principal, Timestamp};
 
 use crate::proposal::NewToken;
 
-/// A member of the group, or one that was.
+/// A current or former coordinator of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replica {
-    /// Raft's name for it. Counted, so that an empty disk is always somebody new.
+    /// The Raft node ID. IDs come from a counter, so a coordinator with an empty data directory
+    /// always gets a new ID.
     pub id: u64,
-    /// Names its directory, and the replica in its certificate.
+    /// Identifies the coordinator's data directory. Also the coordinator's name in its certificate.
     pub storage_id: String,
-    /// Where it listens.
+    /// The address that the coordinator listens on.
     pub endpoint: String,
-    /// The newest kinds of proposals that its version knows.
+    /// The newest feature level that the coordinator's version supports.
     pub level: u32,
     pub admitted: Timestamp,
-    /// Asked to leave. Absorbs; the row stays, so that it is refused when it comes back.
+    /// Whether the coordinator was removed. Removal is permanent, and the row is kept so that the
+    /// coordinator is rejected if it returns.
     pub removed: bool,
-    /// It leaves even where that makes the number of voters even.
+    /// Whether to remove the coordinator even if that leaves an even number of voters.
     pub forced: bool,
     pub version: u64,
 }
@@ -32,53 +34,53 @@ record! { Replica { id, storage_id, endpoint, level, admitted, removed, forced, 
 /// A coordinator's CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Authority {
-    /// Names the coordinator.
+    /// Identifies the coordinator.
     pub storage_id: String,
-    /// The CA's certificate, DER.
+    /// The CA's certificate, DER-encoded.
     pub certificate: Vec<u8>,
-    /// Those above it, the nearest first.
+    /// The certificates of the CA's issuers, nearest first.
     pub ancestors: Vec<Vec<u8>>,
     pub added: Timestamp,
-    /// When the coordinator was asked to leave; zero while it is a member. What the CA
-    /// signed before is believed until it is over.
+    /// When the coordinator was removed, or zero while it is a member. Certificates that the CA
+    /// signed earlier stay trusted until they expire.
     pub retired: Timestamp,
 }
 
 record! { Authority { storage_id, certificate, ancestors, added, retired } }
 
-/// A join token that was made.
+/// A join token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
     pub definition: NewToken,
     pub created: Timestamp,
     pub expires: Timestamp,
-    /// The keys that used it, and the names under which they did.
+    /// Maps each public key hash that redeemed the token to the name that it joined under.
     pub redeemed: BTreeMap<[u8; 32], String>,
 }
 
 record! { Token { definition, created, expires, redeemed } }
 
 impl Token {
-    /// How many more keys can use it.
+    /// How many more keys can redeem the token.
     pub fn uses_left(&self) -> u32 {
         self.definition.uses.saturating_sub(self.redeemed.len() as u32)
     }
 }
 
-/// Somebody who joined, and has certificates.
+/// A user, agent or coordinator that has joined the farm and holds a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Enrolled {
     /// SHA-256 of the public key.
     pub key: [u8; 32],
-    /// No certificate of the key lasts longer.
+    /// The latest expiry time of any certificate for the key.
     pub until: Timestamp,
-    /// Where an agent must register; empty: anywhere.
+    /// The pool in which an agent must register, or empty for any pool.
     pub pool: String,
 }
 
 record! { Enrolled { key, until, pool } }
 
-/// Somebody whom nobody is to believe.
+/// An entry in the deny list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denial {
     pub reason: String,

@@ -1,30 +1,31 @@
-//! Bugs on purpose, for the simulator, which must find each. Only with the feature
-//! `testkit`; a product has none of this.
+//! Injects deliberate bugs, to verify that the simulator detects each of them. Compiled only for
+//! tests and with the `testkit` feature.
 
 use std::cell::Cell;
 
-/// One bug.
+/// A bug that can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
-    /// What is acknowledged was written, but not synced.
+    /// Log entries are acknowledged before they are synced to disk.
     AcknowledgeBeforeSync,
-    /// Reports of whoever had the job once are believed.
+    /// Reports under a stale lease are accepted.
     SkipEpochCheck,
-    /// A proposal that is refused leaves what it had done so far.
+    /// A rejected proposal keeps its partial writes.
     ApplyRejectionPartially,
-    /// Epochs are counted from those in use, not from those ever used.
+    /// A new epoch is derived from the current leases instead of the counter, so epochs are reused.
     ReuseId,
-    /// Renewals, and all else that asks for it, are answered without asking the group who leads.
+    /// The leader answers lease renewals and similar requests without confirming its leadership
+    /// with the cluster.
     StaleLeaderRenews,
-    /// A plan is accepted whatever revision it was made for.
+    /// A plan is accepted regardless of its revision.
     PlanTwice,
-    /// A replica that starts believes its disk, whatever others know.
+    /// A restarting replica trusts its disk without checking with its peers.
     TrustOldDisks,
-    /// A feature level is set whatever the replicas know.
+    /// The feature level is raised before all replicas support it.
     RaiseLevelEarly,
-    /// A vote that was good when it was cast stays so.
+    /// An approval keeps counting after its voter has become ineligible.
     VotesStay,
-    /// A call gives its group back between two of its jobs.
+    /// A called workflow releases its concurrency group between two of its jobs.
     LockGoesEarly,
 }
 
@@ -32,7 +33,7 @@ thread_local! {
     static ON: Cell<Option<Mutation>> = const { Cell::new(None) };
 }
 
-/// Runs with the bug, on this thread only.
+/// Calls `run` with the bug enabled on the current thread.
 pub fn with<T>(mutation: Option<Mutation>, run: impl FnOnce() -> T) -> T {
     let before = ON.replace(mutation);
     let result = run();
@@ -40,7 +41,7 @@ pub fn with<T>(mutation: Option<Mutation>, run: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Whether this bug is there.
+/// Whether the bug is enabled on the current thread.
 pub fn is_on(mutation: Mutation) -> bool {
     ON.get() == Some(mutation)
 }

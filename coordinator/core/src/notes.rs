@@ -26,8 +26,8 @@ impl State {
     }
 }
 
-/// Defines one method of [`Notes`] per sentence. Each entry gives the current wording, followed by
-/// the wording that was used up to level 13.
+/// Defines one method of [`StoredMessages`] per sentence. Each entry gives the current wording,
+/// followed by the wording that was used up to level 13.
 macro_rules! notes {
     ($($name:ident($($argument:ident),*) => $current:literal, was $before:literal;)*) => {
         impl Notes {$(

@@ -1,5 +1,7 @@
-//! OpenID Connect, both ways: the keys that sign the identity tokens of jobs, and the issuers of other
-//! systems whose tokens stand for clients. Nothing here is cryptography: the state keeps bytes.
+//! Manages the OpenID Connect state: the keys that sign job identity tokens, and the external
+//! issuers whose tokens authenticate clients.
+//!
+//! This module stores keys as opaque bytes and performs no cryptography.
 
 use steading_model::codec::Encode as _;
 use steading_model::{Role, SpiffeId, Timestamp};
@@ -10,23 +12,24 @@ use crate::limits::{at_most, one_more_kept};
 use crate::signers::{Issuer, PublicKey, Rotation, SigningKey};
 use crate::state::{State, Turn};
 
-/// How long a new key is published before its first use, milliseconds: clouds keep what they fetched.
+/// How long a new key is published before its first use, in milliseconds. Cloud providers cache the
+/// keys that they fetch.
 const KEY_NOTICE_MS: u64 = 24 * 3_600_000;
 
-/// How long a key stays published after its last use, milliseconds: its tokens last ten minutes, and
-/// clocks differ.
+/// How long a key stays published after its last use, in milliseconds. This covers the ten-minute
+/// lifetime of its tokens plus clock skew.
 const KEY_LINGER_MS: u64 = 3_600_000;
 
-/// Largest signing key, encoded, bytes.
+/// Maximum encoded size of a signing key, in bytes.
 const KEY_BYTES_MAX: usize = 8 << 10;
 
-/// Largest issuer with its claims and keys, encoded, bytes.
+/// Maximum encoded size of an issuer, including its claims and keys, in bytes.
 const ISSUER_BYTES_MAX: usize = 32 << 10;
 
 const ISSUERS_MAX: usize = if cfg!(test) { 3 } else { 1_000 };
 
 impl State {
-    /// The keys that have to be published at `now`, in the order in which they sign.
+    /// The keys that must be published at `now`, sorted by activation time.
     pub fn signing_keys(&self, now: Timestamp) -> Vec<&SigningKey> {
         let mut keys: Vec<&SigningKey> = self.keys.iter().map(|(_, key)| key.as_ref()).collect();
         keys.sort_by_key(|key| key.from);
@@ -36,17 +39,18 @@ impl State {
 
     /// The key that signs at `now`.
     pub fn signing_key(&self, now: Timestamp) -> Option<&SigningKey> {
-        // A clock that went back finds the key that a proposal made.
+        // If the clock has gone backwards, still find a key that a proposal has already activated.
         let now = now.max(self.now());
         self.signing_keys(now).into_iter().rfind(|key| key.from <= now)
     }
 
-    /// By the names that admins gave them.
+    /// All external issuers, sorted by name.
     pub fn issuers(&self) -> impl Iterator<Item = (&str, &Issuer)> {
         self.issuers.iter().map(|(name, issuer)| (name.as_str(), issuer.as_ref()))
     }
 
-    /// Whether tokens stand for this client: then nobody else can choose its name.
+    /// Whether an issuer's tokens authenticate as this client. If so, the client's name is
+    /// reserved.
     pub fn has_issuer(&self, client: &str) -> bool {
         self.issuers().any(|(_, issuer)| issuer.client == client)
     }
@@ -75,7 +79,7 @@ impl State {
         Ok(())
     }
 
-    /// `issuer`: none removes it.
+    /// Sets an issuer, or removes it if `issuer` is `None`.
     pub(crate) fn set_issuer(
         &mut self,
         name: String,

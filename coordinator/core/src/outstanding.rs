@@ -1,4 +1,4 @@
-//! What a new leader has to do, from the state alone.
+//! Derives from the state the effects that a new leader must carry out.
 
 use crate::claim::{granted, waits};
 use crate::effect::Effect;
@@ -6,8 +6,8 @@ use crate::rows::{Job, JobStatus};
 use crate::state::State;
 
 impl State {
-    /// The effects that a leader which saw none of the earlier ones must act on:
-    /// offers and cancels of every lease, plans that are due, claims, and the queue.
+    /// The effects that a new leader must act on, assuming that it saw no earlier effect: lease
+    /// offers and cancellations, due plans, claims, and a dispatch if jobs are queued.
     pub fn outstanding(&self) -> Vec<Effect> {
         let mut effects = Vec::new();
         for job in self.leased() {

@@ -1,20 +1,34 @@
-//! Who should run what: a policy on a version of the state. Not part of `apply`,
-//! which checks each decision again; so it may change without a feature level.
+//! Chooses agents for queued jobs, based on a snapshot of the state.
 //!
-//! Projects take turns: the next job is one of the project that runs fewest on the agents that would
-//! do for it, of equals the one whose last job there is longest ago, so that nobody waits for
-//! another one's queue. A project's own jobs go by age, and a step of priority counts as a minute of
-//! it, so that every job's turn comes. So does each job of the same run ahead of one, the other way:
-//! runs take turns, too.
+//! This policy runs outside `apply`, which checks each decision again. It can therefore change
+//! without a new feature level.
 //!
-//! Of the agents that have a job's labels and room and that its spot policy admits, it goes to one
-//! with bash and node (`lacks`) that has lost no attempt of it (`lost`). Then: where its deadline is near, or a machine was taken away
-//! from it, one that stays; not in the pool that it lost a machine of; one that has not lately lost
-//! other jobs; of the kind that it prefers; not the agent that had its last attempt; and the most
-//! free slots (then CPU, then memory).
+//! # Order of jobs
 //!
-//! A job that fits nowhere is passed by, but not for ever: once it has waited [`PASSED_BY_MS`] and
-//! its turn comes, room is kept for it on one agent (`room`).
+//! Projects take turns, so that no project waits behind another project's backlog. The next job
+//! comes from the project that runs the fewest jobs on the matching agents. Ties go to the project
+//! that was served least recently on those agents.
+//!
+//! Within a project, older jobs go first. Each priority step adds one minute to a job's age, so
+//! low-priority jobs do not starve. Each job that is ahead in the same run subtracts one minute, so
+//! runs take turns too.
+//!
+//! # Choice of agent
+//!
+//! An agent is eligible if it has the job's labels, has free capacity, and matches the job's spot
+//! policy. Agents without bash or node are avoided (`missing_tools`). The remaining preferences, in
+//! order:
+//!
+//! 1. An agent that has lost no attempt of the job (`lost_attempts`).
+//! 2. An on-demand agent, if the job's deadline is near or the job was preempted.
+//! 3. An agent outside the pool in which the job was preempted.
+//! 4. An agent that has not recently lost other jobs.
+//! 5. An agent of the job's preferred machine type.
+//! 6. An agent that did not run the job's last attempt.
+//! 7. The agent with the most free slots, then CPU, then memory.
+//!
+//! A job that fits on no agent is skipped. Once it has waited [`RESERVE_AFTER_MS`] and its turn
+//! comes, capacity is reserved for it on one agent (`reservations`).
 
 mod agents;
 pub(crate) mod lacks;
@@ -42,24 +56,25 @@ use crate::proposal::{Assignment, NewAgent};
 use crate::rows::{Agent, Job};
 use crate::state::State;
 
-/// How long smaller jobs may go before one that fits nowhere, milliseconds.
+/// How long smaller jobs may overtake a job that fits on no agent, in milliseconds.
 pub(crate) const PASSED_BY_MS: u64 = 120_000;
 
-/// Lanes of a project that are looked at for one that is more urgent.
+/// Maximum number of lanes per queue that are searched for a more urgent job.
 const LANES_MAX: usize = 16;
 
-/// Where so many jobs of a run wait for other agents than have room, its further ones are passed by, too:
-/// they would be lost there as well. The cause may be that run, so other runs try, but no more than so many.
+/// Once this many jobs of a run are waiting for agents other than the free ones, the run's further
+/// jobs are skipped too, because they would probably be lost on the same agents. The run itself may
+/// be the cause, so other runs are still tried, up to this many runs.
 const SHUNNING_MAX: usize = 16;
 
-/// Most jobs of a line that a pass goes by for that.
+/// Maximum number of jobs per queue that one pass skips because they are waiting for other agents.
 const PASSED_MAX: usize = 1_024;
 
-/// Chooses agents for queued jobs, `max` at most, among the `connected` ones.
+/// Assigns up to `max` queued jobs to `connected` agents.
 ///
-/// Costs a little per lane of the queue (jobs with equal needs), per connected agent
-/// and per assignment; how long the queue is hardly matters.
-/// `now`: by the clock of whoever leads, for a state's own stands still where nothing happens.
+/// The cost grows with the number of lanes, connected agents and assignments, but hardly with the
+/// length of the queue. `now` must come from the leader's clock, because the state's time advances
+/// only when a proposal is applied.
 pub fn place(
     state: &State,
     now: Timestamp,
@@ -82,7 +97,7 @@ pub fn place(
     pass.assignments
 }
 
-/// Which kind of machine the job is better off with, if it may choose.
+/// The machine type (spot or on-demand) that the job prefers, if any.
 pub(crate) fn wish(state: &State, job: &Job, now: Timestamp) -> Option<Provisioning> {
     let definition = &job.definition;
     if is_urgent(job, now) || job.preemptions > 0 || on_demand::is_preferred(state, job) {
@@ -91,8 +106,8 @@ pub(crate) fn wish(state: &State, job: &Job, now: Timestamp) -> Option<Provision
     (definition.spot == Some(Spot::Prefer)).then_some(Provisioning::Spot)
 }
 
-/// Whether half of the time to the job's deadline is over: lost once more, it might
-/// have to begin when it should have ended.
+/// Whether half of the time until the job's deadline has passed. If such a job lost another
+/// attempt, it might not restart before its deadline.
 pub(crate) fn is_urgent(job: &Job, now: Timestamp) -> bool {
     let deadline_ms = job.definition.deadline_ms;
     deadline_ms > 0 && now.since_ms(job.queued) >= deadline_ms / 2
@@ -102,7 +117,7 @@ fn project_of<'a>(state: &'a State, job: &Job) -> Option<&'a ProjectName> {
     state.run(job.run).map(|run| &run.definition.request.project)
 }
 
-/// Which agents will do for a job.
+/// The labels and machine type that determine which agents match a job.
 type Kind<'a> = (&'a [String], Option<Provisioning>);
 
 fn kind(lane: &Lane) -> Kind<'_> {
@@ -123,30 +138,31 @@ pub(crate) fn admits(lane: &Lane, labels: &[String], provisioning: Provisioning)
 /// The next job of a lane.
 type Next<'a> = (Place, &'a Lane);
 
-/// When a project's next job is looked at.
+/// The sort key that determines which project queue is served next. The lowest key goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Turn {
     served: (u32, u64),
     place: Place,
-    /// It fits nowhere.
+    /// Whether the job fits on no agent and needs a reservation.
     wants_room: bool,
 }
 
-/// A project's jobs of one kind.
+/// One project's queued jobs that match the same agents.
 struct Line<'a> {
     project: &'a ProjectName,
-    /// The classes that will do for them, in order.
+    /// The sorted indexes of the agent classes that match these jobs.
     admitted: Rc<[usize]>,
-    /// How many jobs the project runs there, and its last turn.
+    /// The number of jobs that the project runs on the matching agents, and the project's last turn
+    /// on those agents.
     served: (u32, u64),
-    /// For how many of its jobs room is kept there.
+    /// The number of the project's jobs that have a reservation on the matching agents.
     kept: u32,
-    /// By run and size, how many were passed by: see [`SHUNNING_MAX`].
+    /// The number of skipped jobs per run and job size. See [`SKIPPED_PER_RUN_MAX`].
     shunning: BTreeMap<(RunId, Resources), usize>,
     /// The next job of each lane.
     next: BTreeSet<Next<'a>>,
-    /// Those that turned out to fit nowhere, and want room kept. What is behind them in their lane
-    /// would not fit either; the project's other jobs do not wait for them.
+    /// Jobs that fit on no agent and need a reservation. Later jobs in their lanes would not fit
+    /// either, but they do not block the project's other lanes.
     wanting: BTreeSet<Next<'a>>,
 }
 
@@ -162,37 +178,38 @@ struct Pass<'a> {
     connected: &'a BTreeSet<(AgentId, Incarnation)>,
     avoided: BTreeSet<AgentId>,
     classes: Vec<Class<'a>>,
-    /// Agents with a free slot.
+    /// The number of agents with a free slot.
     free: usize,
     lines: Vec<Line<'a>>,
-    /// By project, which lines are its own.
+    /// Maps each project to its indexes in `queues`.
     lines_of: BTreeMap<&'a ProjectName, Vec<usize>>,
-    /// Turns that there were when it began.
+    /// The number of turns taken before this pass.
     turns: u64,
-    /// The classes that will do for a kind of job, in order.
+    /// Caches the sorted indexes of the agent classes that match each kind of job.
     admitted: BTreeMap<Kind<'a>, Rc<[usize]>>,
-    /// See [`lacks::least`]; empty where no agent lacks anything.
+    /// Caches [`missing_tools::fewest_missing`]. Empty if no agent is missing a tool.
     least_lacked: BTreeMap<(&'a Lane, &'a ProjectName), u8>,
     /// The connected agents that serve only one project, each with that project once it has had a
     /// job. Includes the assignments of this pass.
     restricted: BTreeMap<AgentId, Option<ProjectName>>,
-    /// What fits nowhere.
+    /// The kinds and sizes of jobs that fit on no agent.
     full: BTreeSet<(Kind<'a>, Resources)>,
-    /// What no agent can be kept for, but another job that it may follow.
+    /// The kinds and sizes of jobs for which no agent can be reserved. Such a job may still follow
+    /// a running job of at least its size.
     follow: BTreeSet<(Kind<'a>, Resources)>,
-    /// What cannot follow another one either.
+    /// The kinds and sizes of jobs that can neither get a reservation nor follow a running job.
     hopeless: BTreeSet<(Kind<'a>, Resources)>,
-    /// Jobs that follow another one.
+    /// The number of jobs that will follow a running job.
     followers: usize,
-    /// Jobs that an agent was kept for when the pass began.
+    /// Jobs that already had a reservation when the pass began.
     has_room: BTreeSet<JobId>,
-    /// Agents that are kept, or that a job will follow another one on.
+    /// Agents that are reserved, or on which a job will follow a running job.
     claimed: BTreeSet<AgentId>,
-    /// The first so many assignments are of jobs that had room kept.
+    /// The number of leading entries in `assignments` that are for jobs with a reservation.
     began_in_room: usize,
-    /// Legs that this pass starts, of the matrices that bound theirs.
+    /// The number of jobs that this pass starts in each matrix with `max-parallel`.
     started: BTreeMap<&'a (RunId, String), u32>,
-    /// How many more may start, of the projects that have a limit.
+    /// The remaining slots of each project that has a slot limit.
     slots_left: BTreeMap<&'a ProjectName, [u32; 2]>,
     assignments: Vec<Assignment>,
     max: usize,
@@ -269,7 +286,8 @@ impl<'a> Pass<'a> {
         if pass.free == 0 {
             return pass;
         }
-        // By project and class, how many it runs there, and its last turn. Also where an agent is away.
+        // Collect each project's running jobs and last turn per agent class. Jobs on disconnected
+        // agents count too.
         let mut served: BTreeMap<&ProjectName, BTreeMap<usize, (u32, u64)>> = BTreeMap::new();
         for (id, projects) in &state.index.served {
             let Some(agent) = state.agent(*id).filter(|agent| agent.takes_work()) else { continue };
@@ -319,8 +337,8 @@ impl<'a> Pass<'a> {
         pass
     }
 
-    /// When a line's turn comes: the least first. For jobs that want room kept, those that have it
-    /// count as if they ran.
+    /// The sort key for a queue's next turn. For a job that needs a reservation, the project's
+    /// existing reservations count as running jobs.
     fn turn(&self, at: usize) -> Option<Turn> {
         let Line { served: (running, last), kept, next, wanting, .. } = &self.lines[at];
         let turn = |(place, _): &Next<'_>, running, wants_room| Turn {
@@ -333,14 +351,14 @@ impl<'a> Pass<'a> {
         next.into_iter().chain(wanting).min()
     }
 
-    /// Lets the projects take turns until nothing more fits.
+    /// Serves the project queues in turn until no more jobs fit.
     fn take_turns(&mut self, rooms: &mut Rooms) {
         let when = |pass: &Self, at: usize| pass.turn(at).map(|turn| Reverse((turn, at)));
         let mut turns: BinaryHeap<_> =
             (0..self.lines.len()).filter_map(|at| when(self, at)).collect();
         while self.assignments.len() < self.max && self.free > 0 {
             let Some(Reverse((turn, at))) = turns.pop() else { break };
-            // Else its project was served meanwhile.
+            // The key is stale if the project was served through another queue in the meantime.
             if self.turn(at) == Some(turn) {
                 self.take_turn(at, turn, rooms);
             }
@@ -353,16 +371,16 @@ impl<'a> Pass<'a> {
         let next = if turn.wants_room { &mut line.wanting } else { &mut line.next };
         let (Some((place, lane)), project) = (next.pop_first(), line.project) else { return };
         let Some(job) = self.state.job(place.job).filter(|job| self.may_start(job, lane)) else {
-            // Nor may those behind it.
+            // The later jobs of this lane may not start either.
             return;
         };
         let alike = (job.run, lane.resources);
         let is_passed = self.lines[at].shunning.get(&alike) >= Some(&SHUNNING_MAX);
         if self.has_started(job.id) {
-            // It had room kept.
+            // The job was already assigned through its reservation.
         } else if turn.wants_room {
             if !self.begin_to_keep(job, lane, rooms) {
-                // Nothing behind it fits either.
+                // The later jobs of this lane do not fit either.
                 return;
             }
         } else if !is_passed && let Some(best) = self.best(job, lane) {
@@ -389,7 +407,7 @@ impl<'a> Pass<'a> {
         self.go_on(at, place, lane);
     }
 
-    /// The next job of a lane comes into its line.
+    /// Adds the lane's next job after `behind` to the project queue.
     fn go_on(&mut self, at: usize, behind: Place, lane: &'a Lane) {
         let line = &mut self.lines[at];
         let places =
@@ -400,9 +418,10 @@ impl<'a> Pass<'a> {
         line.next.extend(behind.next().map(|place| (*place, lane)));
     }
 
-    /// A job of the same project that is more urgent than the one at `place`, and that the agent
-    /// would do for, too: whose turn it is says who gets an agent, not for what. With its line, and
-    /// the agent that is the best one for it.
+    /// Finds a job of the same project that is more urgent than the job at `place` and that also
+    /// fits the chosen agent. A turn determines which project gets an agent, not which of its jobs.
+    ///
+    /// Returns the job's queue, the job, and the best agent for the job.
     fn more_urgent(
         &mut self,
         at: usize,
@@ -423,16 +442,17 @@ impl<'a> Pass<'a> {
         let ((place, lane), other) = found.min()?;
         let job = self.state.job(place.job)?;
         let best = self.best(job, lane)?;
-        // Else this line would have the next turn, too.
+        // The job must use an agent that counts toward this queue. Otherwise this queue would get
+        // the next turn too.
         self.lines[at].admits(best.0).then_some((other, (place, lane), best))
     }
 
-    /// Whether the job is one of those that had room kept and start with this pass.
+    /// Whether this pass has already assigned the job through its reservation.
     fn has_started(&self, job: JobId) -> bool {
         self.assignments.iter().take(self.began_in_room).any(|it| it.job == job)
     }
 
-    /// The classes that will do for the lane.
+    /// The indexes of the agent classes that match the lane.
     fn admitted(&mut self, lane: &'a Lane) -> Rc<[usize]> {
         let classes = &self.classes;
         let admits = |at: &usize| admits(lane, classes[*at].labels, classes[*at].provisioning);
@@ -440,7 +460,8 @@ impl<'a> Pass<'a> {
         Rc::clone(self.admitted.entry(kind(lane)).or_insert_with(all))
     }
 
-    /// Whether the job's project may have one more slot, and its matrix may start one more leg.
+    /// Whether the project's slot limit and the matrix's `max-parallel` limit allow the job to
+    /// start.
     fn may_start(&self, job: &Job, lane: &Lane) -> bool {
         let left =
             || Some(self.slots_left.get(project_of(self.state, job)?)?[self.state.side(job)]);
@@ -482,7 +503,7 @@ impl<'a> Pass<'a> {
         self.leave(at, free, free.beside(lane.resources));
     }
 
-    /// So much is left of the agent.
+    /// Replaces an agent's free capacity `free` with `left`.
     fn leave(&mut self, at: usize, free: Free, left: Free) {
         let class = &mut self.classes[at];
         class.free.remove(&free);

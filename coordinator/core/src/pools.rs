@@ -33,46 +33,49 @@ use crate::rows::{Agent, Job};
 use crate::state::State;
 use demand::{Demand, Wanted};
 
-/// The request id of drains that pools want. Those of operators end no pod.
+/// The request ID of drains that the pool controller starts. A drain by an operator never causes a
+/// pod to be deleted.
 pub const DRAIN_REQUEST: &str = "pool";
 
-/// Hexadecimal digits behind the pool's name in that of a pod: no name comes twice, for it stays with its key.
+/// The number of hexadecimal digits after the pool's name in a pod's name. Names must never repeat,
+/// because an agent's name stays bound to its key.
 pub const SUFFIX_DIGITS: usize = 10;
 
-/// How long an agent may be away before its pod is replaced, and a pod on a node may be about to bring one,
-/// milliseconds.
+/// How long an agent may be unavailable before its pod is replaced, in milliseconds. Also the time
+/// after which a scheduled pod without an agent counts as late.
 pub const AWAY_MS: u64 = 120_000;
 
-/// How long a pod may be on a node without an agent before another one is tried, milliseconds.
+/// How long a scheduled pod may run without an agent before it is replaced, in milliseconds.
 const START_MS_MAX: u64 = 900_000;
 
-/// Of so many pods of a pool one may be missing, for pods of an older template to be replaced.
+/// During a template update, one in this many pods of a pool may be unavailable.
 const REPLACED_ONE_IN: u32 = if cfg!(test) { 2 } else { 4 };
 
-/// What an operator wants of a pool.
+/// A pool's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pool {
     pub name: String,
-    /// Tells pods of this template from those of earlier ones.
+    /// Distinguishes pods of the current template from pods of earlier templates.
     pub revision: String,
     pub min: u32,
-    /// Pods that drain count, those that are being deleted do not.
+    /// Maximum number of pods. Draining pods count, but terminating pods do not.
     pub max: u32,
-    /// Idle agents that are kept for jobs to come.
+    /// The number of idle agents to keep ready for future jobs.
     pub spare: u32,
-    /// How long an agent that is not needed stays, milliseconds.
+    /// How long a surplus agent may be idle before it is removed, in milliseconds.
     pub idle_ms: u64,
-    /// The pool that grows as well once this one has tried to in vain for `fallback_ms`.
+    /// Another pool that also grows once this pool has failed to grow for `fallback_ms`.
     pub fallback: Option<String>,
     pub fallback_ms: u64,
-    /// What its agents will say of themselves.
+    /// The labels that the pool's agents will register with. The following fields describe those
+    /// agents too.
     pub labels: Vec<String>,
     pub spot: bool,
     pub slots: u32,
     pub resources: Resources,
 }
 
-/// A pod that was made for a pool.
+/// A pod that belongs to a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     pub name: String,
@@ -81,78 +84,81 @@ pub struct Pod {
     pub phase: Phase,
 }
 
-/// What Kubernetes says of a pod.
+/// A pod's phase, as reported by Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Unscheduled,
-    /// It has a node, whatever its containers do.
+    /// The pod has a node, regardless of the state of its containers.
     Scheduled,
-    /// `Failed` or `Succeeded`: nothing of it runs, or ever will.
+    /// The pod is `Failed` or `Succeeded`, and will never run again.
     Ended,
     Terminating,
 }
 
-/// All that a plan is made of.
+/// The input to `plan`.
 #[derive(Clone, Copy, Debug)]
 pub struct Look<'a> {
     pub state: &'a State,
-    /// By a clock that never jumps. Only the time between plans counts.
+    /// The time from a monotonic clock. Only the differences between plans matter.
     pub now: Timestamp,
-    /// Agents that are connected, and would not decline what they are offered.
+    /// Agents that are connected and would accept an offer.
     pub answering: &'a BTreeSet<(AgentId, Incarnation)>,
     pub pools: &'a [Pool],
-    /// Pools whose template makes no sense: a slip of the pen must not empty them.
+    /// Pools whose template is invalid. They are not resized, so that a typo does not empty a pool.
     pub unreadable: &'a BTreeSet<String>,
-    /// Pools whose pods Kubernetes does not take, and since when.
+    /// Pools for which Kubernetes refuses to create pods, with the time of the first refusal.
     pub refused: &'a BTreeMap<String, Timestamp>,
     pub pods: &'a [Pod],
 }
 
-/// What is to be done, and how the pools are.
+/// The actions to take, and the status of each pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Agents, by name.
+    /// The names of the agents to drain.
     pub drain: Vec<String>,
-    /// Pods, by name.
+    /// The names of the pods to delete.
     pub delete: Vec<String>,
-    /// Agents whose pod is gone.
+    /// Agents to retire because their pods no longer exist.
     pub retire: Vec<(AgentId, Incarnation)>,
-    /// By pool, also of those that have pods and no template.
+    /// The status of each pool, including pools that still have pods but no template.
     pub tallies: BTreeMap<String, Tally>,
 }
 
-/// How a pool is, in pods.
+/// A pool's status, in numbers of pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// To be made now.
+    /// The number of pods to create now.
     pub create: u32,
     pub wanted: u32,
-    /// So many more would be wanted, but for `max`.
+    /// The number of additional pods that the pool needs but `max` does not allow.
     pub beyond_max: u32,
     pub ready: u32,
-    /// Of those, how many are silent, or take no jobs.
+    /// The number of `ready` pods whose agents are disconnected or accept no jobs.
     pub away: u32,
-    /// It has lost agents, and none has worked for a while since.
+    /// Whether the pool has lost agents and no agent has been stable since.
     pub is_unwell: bool,
-    /// Without an agent yet.
+    /// Pods whose agents have not registered yet.
     pub starting: u32,
-    /// Their agents get no more work: drained or cordoned, by whomever.
+    /// Pods whose agents are drained or cordoned, whether by the pool or by an operator.
     pub draining: u32,
-    /// Jobs that could start, and that this pool is the one to grow for.
+    /// The number of runnable queued jobs for which this is the preferred pool.
     pub queued: u32,
-    /// The pod that has been starting for longest, and for how many milliseconds.
+    /// The name of the pod that has been starting the longest, and its waiting time in
+    /// milliseconds.
     pub pending: Option<(String, u64)>,
-    /// Its fallback grows for it.
+    /// Whether the fallback pool is growing in place of this pool.
     pub falls_back: bool,
 }
 
-/// What one plan tells the next. A new leader begins without.
+/// The state that is carried from one plan to the next. A new leader starts with the default value.
 #[derive(Debug, Default)]
 pub struct Memory {
     pods: BTreeMap<String, Known>,
-    /// By pool: for which revision a pod was last chosen to make way, and which. Plans are made that nobody carries out.
+    /// For each pool, the template revision and the old pod that was last chosen for deletion to
+    /// make space for it. A plan is not always carried out, so the next plan checks whether that
+    /// pod is gone.
     makes_way: BTreeMap<String, (String, String)>,
-    /// By pool, since when: see [`Tally::is_unwell`].
+    /// When each pool became unhealthy. See [`PoolCounts::is_unhealthy`].
     unwell: BTreeMap<String, Timestamp>,
 }
 
@@ -160,11 +166,12 @@ pub struct Memory {
 struct Known {
     standing: Standing,
     since: Timestamp,
-    /// When it last had a job, or one was counted on it.
+    /// When the pod last ran a job or had a queued job packed into it.
     needed: Timestamp,
 }
 
-/// Decides. Costs a little for each pod and agent, and for each of them and each kind of job that waits.
+/// Computes the scaling actions for all pools. The cost grows with the number of pods and agents
+/// times the number of kinds of queued jobs.
 pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
     let before = std::mem::take(&mut memory.pods);
     memory.makes_way.retain(|pool, _| look.pods.iter().any(|pod| pod.pool == *pool));
@@ -194,7 +201,7 @@ pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
         let mut own: Vec<_> = members.iter_mut().filter(|it| it.pod.pool == *name).collect();
         let mut tally = count(&own, look.now);
         if !look.unreadable.contains(name) {
-            // One without a template has room for no pod.
+            // A pool without a template gets the default configuration, whose `max` is 0.
             let none = Pool::default();
             let pool = look.pools.iter().find(|pool| pool.name == *name).unwrap_or(&none);
             size(pool, wanted.remove(name.as_str()).unwrap_or_default(), &own, &mut tally);
@@ -213,25 +220,25 @@ pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
     plan
 }
 
-/// Whether no job runs in the pod by this version of the state, nor is about to.
+/// Whether the pod runs no job and cannot get one, according to this snapshot of the state.
 pub fn is_empty(state: &State, pod: &Pod) -> bool {
     let is_empty = |agent: &Agent| !agent.takes_work() && state.leases_of(agent.id).count() == 0;
     pod.phase == Phase::Ended || state.agent_by_name(&pod.name).is_none_or(is_empty)
 }
 
-/// What a pod is to its pool.
+/// A pod's status, combined with the status of its agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Unscheduled,
-    /// It has a node, and no agent yet.
+    /// The pod has a node, but its agent has not registered yet.
     Starting,
     Ready,
     Away,
-    /// An operator cordoned or drained its agent, and may want to look at it.
+    /// An operator cordoned or drained the agent, and may want to inspect the pod.
     Held,
     Draining,
-    /// Its agent said that the machine goes, which may be the last that is heard of that. From here on
-    /// it leaves its place to another.
+    /// The agent has announced that its machine is shutting down, and Kubernetes may never confirm
+    /// that. Pods in this state and the following states no longer count toward the pool's size.
     Leaving,
     Terminating,
     Ended,
@@ -245,7 +252,7 @@ struct Member<'a> {
     known: Known,
     is_outdated: bool,
     is_used: bool,
-    /// This plan ends it.
+    /// Whether the current plan drains or deletes the pod.
     goes: bool,
 }
 
@@ -288,34 +295,35 @@ impl<'a> Member<'a> {
         now.since_ms(self.known.since)
     }
 
-    /// For as long as a lease lasts.
+    /// Whether the pod has had this status for at least one lease duration.
     fn has_been(&self, standing: Standing, now: Timestamp) -> bool {
         self.known.standing == standing && self.stands_ms(now) >= LEASE_MS
     }
 
-    /// Whether its agent is silent, takes no jobs, or has ended without a word.
+    /// Whether the pod's agent has been unavailable for a lease duration, or exited without
+    /// announcing it.
     fn is_lost(&self, now: Timestamp) -> bool {
         self.has_been(Standing::Away, now)
             || self.known.standing == Standing::Ended && self.agent.is_some_and(Agent::takes_work)
     }
 
-    /// Whether it takes jobs, or is expected to.
+    /// Whether the pod accepts jobs, or is expected to accept jobs soon.
     const fn serves(&self) -> bool {
         use Standing::{Away, Ready, Starting, Unscheduled};
         !self.goes && matches!(self.known.standing, Unscheduled | Starting | Ready | Away)
     }
 
-    /// Whether it shows that the pool's template brings agents.
+    /// Whether the pod proves that the pool's current template produces working agents.
     fn is_proof(&self) -> bool {
         !self.is_outdated && self.known.standing == Standing::Ready
     }
 
-    /// Whether it has a node, and should have had an agent by now.
+    /// Whether the pod is scheduled and its agent should have registered by now.
     fn is_late(&self, now: Timestamp) -> bool {
         self.known.standing == Standing::Starting && self.stands_ms(now) >= AWAY_MS
     }
 
-    /// Whether it goes however many are wanted.
+    /// Whether the pod must be removed regardless of the pool's desired size.
     fn is_done(&self, now: Timestamp) -> bool {
         match self.known.standing {
             Standing::Unscheduled => self.is_outdated,
@@ -330,7 +338,7 @@ impl<'a> Member<'a> {
         }
     }
 
-    /// Takes the next step towards its end.
+    /// Takes the next step in removing the pod: drains its agent, or deletes the pod.
     fn end(&mut self, plan: &mut Plan) {
         self.goes = true;
         match self.known.standing {
@@ -363,14 +371,15 @@ fn count(members: &[&mut Member<'_>], now: Timestamp) -> Tally {
     tally
 }
 
-/// How many are wanted, and how many of them are to be made.
+/// Computes the pool's desired size and the number of pods to create.
 fn size(pool: &Pool, wanted: Wanted, members: &[&mut Member<'_>], tally: &mut Tally) {
     let used = members.iter().filter(|member| member.serves() && member.is_used).count() as u32;
     let needed = used.saturating_add(wanted.new);
     let serving = tally.ready + tally.starting;
     tally.wanted = needed.saturating_add(pool.spare).max(pool.min).min(pool.max);
     tally.beyond_max = needed.saturating_sub(pool.max);
-    // Idle ones of an older template may be of no use to the jobs that wait.
+    // Create at least `wanted.new` pods, because idle pods of an older template may not match the
+    // queued jobs.
     let missing = tally.wanted.saturating_sub(serving).max(wanted.new);
     let (outdated, current) = by_template(members);
     let missing = missing.max(u32::from(outdated > 0 && current == 0));
@@ -378,14 +387,16 @@ fn size(pool: &Pool, wanted: Wanted, members: &[&mut Member<'_>], tally: &mut Ta
     (tally.queued, tally.falls_back) = (wanted.queued, wanted.falls_back);
 }
 
-/// Agents of older templates that serve, and pods of this one that do or are expected to.
+/// Returns the number of serving agents of older templates, and the number of serving or starting
+/// pods of the current template.
 fn by_template(members: &[&mut Member<'_>]) -> (usize, usize) {
     let serving = || members.iter().filter(|it| it.serves());
     let outdated = serving().filter(|it| it.is_outdated && it.agent.is_some());
     (outdated.count(), serving().filter(|it| !it.is_outdated).count())
 }
 
-/// Whether one of these pods has waited for long, or Kubernetes has taken none of the pool for as long.
+/// Whether one of the `waiting` pods has waited for `fallback_ms`, or Kubernetes has refused the
+/// pool's pods for that long.
 fn is_in_vain<'a>(
     look: Look<'_>,
     pool: &Pool,
@@ -395,8 +406,8 @@ fn is_in_vain<'a>(
     tried.any(|since| look.now.since_ms(since) >= pool.fallback_ms)
 }
 
-/// Ends those that are too many, then some of an older template: the emptiest first. Answers the one that goes for a
-/// template that has brought no agent yet.
+/// Removes surplus pods and some pods of older templates, least busy first. Returns the name of the
+/// pod, if any, that is removed to make space for a template that has not produced an agent yet.
 fn shrink(
     look: Look<'_>,
     (pool, has_made_way): (&Pool, bool),
@@ -412,26 +423,27 @@ fn shrink(
     let (outdated, mut current) = by_template(members);
     let (is_tried, mut makes_way) = (outdated > 0 && !members.iter().any(|it| it.is_proof()), None);
     if is_tried {
-        // One that joined and fell silent stands for no other.
+        // A new agent that registered and then became unavailable does not replace an old agent.
         let is_silent = |it: &Member<'_>| it.serves() && !it.is_outdated && it.agent.is_some();
         let silent = members.iter().filter(|it| is_silent(it)).count() as u32;
         (ready, missing) = (ready - silent, missing + silent);
-        // What the pool wants falls with each busy agent that goes, so that alone would not stop it.
+        // The desired size drops with each busy agent that is removed, so comparing against it
+        // alone would never stop the removals.
         let has_one_to_spare = !has_made_way && ready > 1 && ready >= tally.wanted;
         let trials = members.iter().map(|it| &**it);
         let trials = trials.filter(|it| it.known.standing == Standing::Unscheduled && it.serves());
         missing_max = 1 + u32::from(has_one_to_spare && is_in_vain(look, pool, trials));
     }
     for member in members.iter_mut().filter(|member| member.serves()) {
-        // Its agent may come at this very moment.
+        // Keep a starting pod, because its agent may register at any moment.
         if member.known.standing == Standing::Starting && !member.is_late(now) {
             continue;
         }
-        // Another one would be made in its place.
+        // Keep the only pod of a new template, because the next plan would create it again.
         let is_trial = !member.is_outdated && outdated > 0 && current == 1;
         let is_idle =
             !member.is_used && !is_trial && now.since_ms(member.known.needed) >= pool.idle_ms;
-        // No agent goes for a pod that may never have one.
+        // Never remove a working agent in favor of a pod that may never get an agent.
         let there = if member.agent.is_some() { ready } else { serving };
         let is_surplus = there > pool.max || (there > tally.wanted && is_idle);
         if is_surplus || (member.is_outdated && missing < missing_max) {
@@ -448,14 +460,15 @@ fn shrink(
     makes_way
 }
 
-/// The pool that would have given a pod this name.
+/// The pool that a pod with this name belongs to, or `None` if the name does not have the generated
+/// format.
 pub fn pool_of(name: &str) -> Option<&str> {
     let (pool, suffix) = name.rsplit_once('-')?;
     (suffix.len() == SUFFIX_DIGITS && suffix.bytes().all(|it| it.is_ascii_hexdigit()))
         .then_some(pool)
 }
 
-/// Agents that had a pod. Nobody is to wait for them.
+/// Pool agents whose pods no longer exist. They are retired so that no job waits for them.
 fn without_pods(look: Look<'_>) -> Vec<(AgentId, Incarnation)> {
     let pods: BTreeSet<&String> = look.pods.iter().map(|pod| &pod.name).collect();
     let is_gone = |agent: &&Agent| {
@@ -470,7 +483,7 @@ fn without_pods(look: Look<'_>) -> Vec<(AgentId, Incarnation)> {
 }
 
 impl Pool {
-    /// Whether the job could run in one of its pods.
+    /// Whether the job could run in one of the pool's pods.
     pub fn would_hold(&self, job: &Job) -> bool {
         let lane = Lane::of(job);
         crate::placement::admits(&lane, &self.labels, self.provisioning())

@@ -1,6 +1,7 @@
-//! What enters the replicated core: the closed list of everything that can
-//! change it. Numbers in the encodings are for ever; what a kind means is never
-//! changed, a new kind is added instead (see CONTRIBUTING, "add a proposal").
+//! Defines every possible change to the replicated state.
+//!
+//! The numbers in the encoding are permanent. The meaning of an existing kind of proposal never
+//! changes, so new behavior needs a new kind. See CONTRIBUTING.md.
 
 mod parts;
 mod promotion;
@@ -26,55 +27,60 @@ pub use parts::{
 };
 pub use promotion::{Promotion, Word};
 
-/// Everything that can happen to the farm.
+/// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposal {
-    /// Accepts a run with its first jobs. `sealed: false`: more follow by [`Proposal::AppendJobs`],
-    /// and nothing of the run starts before it is sealed.
+    /// Admits a run with its first jobs. If `sealed` is false, more jobs follow in
+    /// [`Proposal::AppendJobs`]. No job starts before the run is sealed.
     AdmitRun { run: NewRun, jobs: Vec<NewJob>, sealed: bool, complete: bool },
-    /// The next chunk of a run that is not sealed. `offset` is the number of jobs
-    /// admitted so far; any other is refused, so that a doubled chunk changes nothing.
+    /// Adds the next batch of jobs to an unsealed run. `offset` must equal the number of jobs
+    /// admitted so far, so a duplicate batch is rejected.
     AppendJobs { run: RunId, offset: u32, jobs: Vec<NewJob>, sealed: bool },
-    /// What the planner made of the results so far. `revision` must be the run's
-    /// (it counts accepted plans, and cancels); `seen` is how many needed jobs had ended
-    /// in the version that was planned on, so that later endings leave another plan due.
-    /// A large plan comes in chunks of whole keys, all but the last with `seen` as it was
-    /// before and not `complete`.
+    /// Adds the jobs that the planner derived from the results so far.
+    ///
+    /// `revision` must equal the run's revision, which counts accepted plans and cancellations.
+    /// `seen` is the number of needed jobs that had finished in the planner's snapshot. If more
+    /// have finished since, another plan is due.
+    ///
+    /// A large plan is split into batches of whole job keys. Every batch except the last has the
+    /// previous `seen` value and is not `complete`.
     ExtendRun { run: RunId, revision: u32, seen: u32, jobs: Vec<NewJob>, complete: bool },
-    /// Somebody wants the run to end. Queued jobs end at once, leased ones are asked to;
-    /// the planner is asked again, so that what runs `always()` still does. A run that is
-    /// not sealed ends with it. Another cancel of the run changes nothing.
+    /// Cancels a run. Queued jobs end immediately, and the agents of leased jobs are signalled. The
+    /// planner runs again, so that `always()` jobs still run. An unsealed run ends immediately. A
+    /// second cancellation ends only the jobs that wait for environment rules.
     CancelRun { run: RunId, request: Request, reason: String },
-    /// The same, also of a run that was cancelled before, and what runs `always()` ends too or is
-    /// never planned: GitHub's `force-cancel`.
+    /// Cancels a run, including its `always()` jobs, like GitHub's `force-cancel`. Also applies to
+    /// a run that was already cancelled.
     ForceCancel { run: RunId, request: Request, reason: String },
-    /// A start of the agent of this name, made when nothing of an earlier start is left.
-    /// Ends the earlier incarnation's leases as `agent_lost`.
+    /// Registers a new incarnation of the agent with this name. The agent sends this only after all
+    /// processes of its previous incarnation are gone. The previous incarnation's leases end as
+    /// `agent_lost`.
     RegisterAgent { agent: NewAgent },
-    /// The agent left on purpose: it takes no more work.
+    /// The agent has left deliberately and accepts no more jobs.
     RetireAgent { agent: AgentId, incarnation: Incarnation },
-    /// The dispatcher's decisions, each re-checked on its own: what no longer holds
-    /// is dropped with [`crate::Effect::NotAssigned`], the rest is granted.
+    /// Grants leases for the dispatcher's decisions. Each assignment is checked separately, and an
+    /// invalid assignment is dropped with [`crate::Effect::NotAssigned`].
     Assign { assignments: Vec<Assignment> },
-    /// Leases whose time is over in the leader's memory. Those whose epoch is no
-    /// longer current are passed over.
+    /// Ends leases that have expired according to the leader's timers. Leases that have already
+    /// ended are skipped.
     ExpireLeases { leases: Vec<Lease> },
-    /// The agent gives a lease back, its processes gone (or never started). Of the farm's
-    /// own classes: tried again, counted only if it was started. Of the others: not
-    /// started, tried again and counted, for another agent may be able to; started, the
-    /// end of the job.
+    /// The agent releases a lease whose processes have exited or never started.
+    ///
+    /// After an infrastructure failure the job is retried, and the attempt counts only if the job
+    /// had `started`. After any other failure, a started job ends. A job that had not started is
+    /// retried, because another agent may be able to run it, and the attempt counts.
     ReleaseLease { lease: Lease, class: FailureClass, started: bool },
     /// The lease's attempt is about to start a step with side effects. Idempotent.
     BeginSideEffects { lease: Lease },
-    /// The end of an attempt, once its result is durable.
+    /// Completes an attempt. The attempt's result must already be durable.
     CompleteAttempt { lease: Lease, outcome: Outcome },
-    /// Wants to execute an action that the cache does not have.
+    /// Requests the right to execute an action that is not in the cache.
     ClaimAction { scope: ProjectName, action: Digest, lease: Lease },
-    /// The claimant is done with the action.
+    /// Ends the claim that the lease holds on an action.
     ResolveClaim { scope: ProjectName, action: Digest, lease: Lease, resolution: Resolution },
-    /// A named output of the run. It belongs to the job that recorded it: its later attempts
-    /// replace it, others are refused unless they `overwrite`. Before the second feature
-    /// level the last upload of a name wins.
+    /// Records an artifact of the run. The artifact belongs to the job that recorded it. Later
+    /// attempts of that job can replace it, but other jobs need `overwrite`. Below feature level 2,
+    /// the last upload of a name wins.
     RecordArtifact {
         lease: Lease,
         name: String,
@@ -83,15 +89,17 @@ pub enum Proposal {
         bytes: u64,
         overwrite: bool,
     },
-    /// Forgets finished runs, and ones whose submitter never sealed them. Others named
-    /// here are passed over. See `State::runs_to_retire`.
+    /// Removes finished runs and runs that were abandoned before they were sealed. Other runs in
+    /// the list are skipped. See `State::runs_to_retire`.
     RetireRuns { runs: Vec<RunId> },
     /// Deletes a finished run at a project manager's request. `manifest` is a blob that lists what
     /// the coordinators must remove from their stores.
     DeleteRun { run: RunId, manifest: Digest, by: Principal },
-    /// Lets a run that has ended go on from what failed or was cancelled. `again`: keys
-    /// that depended on these, which are planned anew. `revision` must be the run's.
-    /// `concurrency`: the run's group from now on, or its lack, where that is another than it was.
+    /// Retries the failed and cancelled jobs of a finished run.
+    ///
+    /// `again` lists the keys of their dependent jobs, which are planned again. `revision` must
+    /// equal the run's revision. If `concurrency` is `Some`, it replaces or removes the run's
+    /// concurrency group.
     RetryRun {
         run: RunId,
         request: Request,
@@ -99,14 +107,16 @@ pub enum Proposal {
         again: Vec<String>,
         concurrency: Option<Option<Concurrency>>,
     },
-    /// Ends queued jobs that no agent that is known could ever run. Others named here are
-    /// passed over. See `State::unplaceable`.
+    /// Fails queued jobs that no known agent could ever run. Other jobs in the list are skipped.
+    /// See `State::unplaceable`.
     GiveUp { jobs: Vec<JobId> },
-    /// A result was refused because the lease was over: remembered for people.
+    /// Records, for display to users, that a result was rejected because its lease had ended.
     RecordStale { lease: Lease, outcome: Outcome },
-    /// The agent gives back, in one step, leases of which nothing was started: they are
-    /// queued again and not counted. Those that it does not hold are passed over. With a
-    /// window it leaves when that is over, and takes no more work until it registers again.
+    /// The agent returns leases whose jobs have not started. The jobs are queued again without
+    /// counting the attempt. Leases that the agent does not hold are skipped.
+    ///
+    /// If `window_ms` is set, the agent shuts down after that time, and gets no more jobs until it
+    /// registers again.
     HandBack {
         agent: AgentId,
         incarnation: Incarnation,
@@ -114,74 +124,80 @@ pub enum Proposal {
         window_ms: Option<u64>,
         preempted: bool,
     },
-    /// Somebody wants the agent of this name to get no more work, or to get some again:
-    /// then it is not drained any longer either.
+    /// Cordons or uncordons the agent with this name. Uncordoning also ends a drain.
     CordonAgent { name: String, cordoned: bool },
-    /// Somebody wants the agent of this name empty: it gets no more work, what it has not
-    /// started is given back, and what runs after `deadline_ms` is stopped and given back.
-    /// Without a deadline it may take as long as it takes. A repetition of the same
-    /// request changes nothing.
+    /// Drains the agent with this name. The agent gets no more jobs and hands back the jobs that it
+    /// has not started. Jobs that are still running after `deadline_ms` are stopped and handed
+    /// back. Without a deadline, jobs may run to completion. Idempotent per `request`.
     DrainAgent { name: String, request: RequestId, deadline_ms: Option<u64> },
-    /// The agent of this name is never to come back. What it runs is stopped; its leases
-    /// end when it gives them back, or are not prolonged any more.
+    /// Permanently removes the agent with this name and stops its jobs. Its leases end when the
+    /// agent hands them back or when they expire.
     RemoveAgent { name: String },
-    /// Makes a directory a member of the group, under a new id. Repeated for one that is
-    /// known, it changes no more than [`Proposal::UpdateReplica`] does.
+    /// Adds a coordinator's data directory to the cluster under a new ID. For a known directory,
+    /// this acts like [`Proposal::UpdateReplica`].
     AdmitReplica { storage_id: String, endpoint: String, level: u32 },
-    /// What a member says of itself, at every start. Also how the founder becomes known.
+    /// Updates a coordinator's address and supported feature level. Sent at every start, and also
+    /// creates the row of the cluster's founder.
     UpdateReplica { replica: u64, storage_id: String, endpoint: String, level: u32 },
-    /// Somebody wants the member out of the group: raft's configuration follows.
-    /// `force`: also where that makes the number of voters even.
+    /// Removes a coordinator from the cluster. The Raft configuration is updated afterwards.
+    /// `force` allows a removal that leaves an even number of voters.
     RemoveReplica { replica: u64, force: bool },
-    /// All replicas know this level: its kinds of proposals may be used. See `level`.
+    /// Raises the cluster's feature level, which all replicas must support. See the `feature_level`
+    /// module.
     SetFeatureLevel { level: u32 },
-    /// The leader's hash chain after the entry `index` of the log. It changes nothing; a
-    /// replica that has another one stops.
+    /// Carries the leader's hash chain after log entry `index`, and changes no row. A replica whose
+    /// chain differs stops.
     CompareChain { index: u64, chain: [u8; 32] },
-    /// Changes nothing. Of the level after the newest, which no version knows: for tests of upgrades.
+    /// A no-op for upgrade tests. It requires the feature level after the newest one, which no real
+    /// version supports.
     Probe { note: String },
-    /// A join token. Its secret stays with who asked for it.
+    /// Creates a join token. Only the hash of the token's secret is stored.
     CreateToken { token: NewToken },
-    /// Nobody joins with it any more.
+    /// Revokes a join token.
     RevokeToken { id: String },
-    /// Somebody with a key wants to join. `secret`: SHA-256 of what the joiner said;
-    /// `key`: of its public key. Repeated for the same key, it is answered again.
+    /// Redeems a join token. `secret` is the SHA-256 of the secret that the joiner presented, and
+    /// `key` is the SHA-256 of its public key. Idempotent per key.
     RedeemToken { id: String, secret: [u8; 32], key: [u8; 32], name: String },
-    /// A member gets a new certificate for its key.
+    /// Records that a member gets a new certificate for its key.
     RenewMember { role: Role, name: String, key: [u8; 32] },
-    /// The CA of a coordinator, DER, and those above it.
+    /// Stores a coordinator's CA certificate and the certificates of its issuers, all DER-encoded.
     AddAuthority { storage_id: String, certificate: Vec<u8>, ancestors: Vec<Vec<u8>> },
-    /// Nobody believes `subject` any more: see [`crate::subject`].
+    /// Adds `subject` to the deny list. See [`crate::subject`].
     Deny { subject: String, reason: String, by: Principal },
-    /// Takes a denial back.
+    /// Removes `subject` from the deny list.
     Allow { subject: String },
-    /// A new group goes on from the state of another one: see `refound`. Applied once,
-    /// before the group has a log; never proposed. `held`: no job begins before [`Proposal::Resume`].
-    /// `age_ms`: of the state.
+    /// Turns the state of an old cluster into the state of a new cluster. See the `restore` module.
+    /// This is applied once, before the new cluster has a log, and is never proposed through Raft.
+    ///
+    /// If `held` is true, no job starts before [`Proposal::Resume`]. `age_ms` is the age of the old
+    /// state.
     FoundAnew { cluster_id: String, held: bool, age_ms: u64 },
-    /// Jobs may begin in a farm that was restored.
+    /// Resumes a farm that was paused after a restore.
     Resume,
-    /// For so many milliseconds more, summed over slots, were agents of these pools connected. Counted
-    /// each time that it is applied.
+    /// Adds to the time for which each pool's slots were connected, in slot-milliseconds. Not
+    /// idempotent: a duplicate is counted twice.
     RecordSlots { slot_ms_by_pool: BTreeMap<String, u64> },
-    /// A key that signs the identity tokens of jobs. Those whose tokens are all over go.
+    /// Adds a key that signs job identity tokens, and removes keys whose tokens have all expired.
     AddSigningKey { public: PublicKey, sealed: Vec<u8>, rotation: Rotation },
-    /// Replaces which tokens of another system stand for a client; no `issuer` removes that.
+    /// Sets an external OIDC issuer whose tokens authenticate a client. Removes the issuer if
+    /// `issuer` is `None`.
     SetIssuer { name: String, issuer: Option<Issuer> },
     /// Replaces the keys of all issuers that have this URL.
     SetIssuerKeys { url: String, keys: Vec<PublicKey> },
     /// The leader fetched these keys from the issuer. Issuers with pinned keys are not changed.
     RefreshIssuerKeys { url: String, keys: Vec<PublicKey> },
-    /// Makes the project of this name, where there is none.
+    /// Creates the project if it does not exist.
     OpenProject { name: ProjectName },
-    /// Counts for runs that are admitted from now on; limits count at once.
+    /// Changes a project's settings. New limits apply immediately, and other changes apply to runs
+    /// that are admitted later.
     ChangeProject { project: ProjectKey, change: ProjectChange, by: Principal },
-    /// Its rights and values go, its runs are cancelled and retired; then the name is free.
+    /// Removes a project's grants, secrets and variables, and cancels its runs. The name becomes
+    /// free once those runs have been deleted.
     RemoveProject { project: ProjectKey },
-    /// Replaces what `client`, or everybody ([`crate::ANY`]), may do in the project, or in all of
-    /// them; no `rights` take the grant away.
+    /// Sets the permissions of `client`, or of all clients ([`crate::ANY`]), in one project or in
+    /// all projects. Removes the grant if `rights` is `None`.
     SetGrant { client: String, project: Option<ProjectKey>, rights: Option<Rights>, by: Principal },
-    /// Replaces a secret or variable; no `value` removes it.
+    /// Sets a secret or variable, or removes it if `value` is `None`.
     SetValue {
         project: ProjectKey,
         kind: ValueKind,
@@ -189,48 +205,58 @@ pub enum Proposal {
         value: Option<NewValue>,
         by: Principal,
     },
-    /// What the agent of this name wrote into the cache since then is no hit.
+    /// Treats the cache entries that this agent wrote from `since` onwards as misses.
     Quarantine { agent: String, since: Timestamp, by: Principal },
-    /// It is again.
+    /// Ends an agent's quarantine, so that its cache entries count as hits again.
     LiftQuarantine { agent: String },
-    /// Makes or changes a bridge; what is not said stays.
+    /// Creates or updates a bridge. A field that is `None` keeps its current value.
     SetBridge { name: String, bridge: Option<NewBridge>, runner: Option<ForgeRunner> },
-    /// It hires no more, and goes with its last hire and session.
+    /// Stops a bridge from provisioning runners. The bridge's row is deleted with its last runner
+    /// and session.
     RemoveBridge { name: String },
-    /// Replaces what the forge knows the leader by for this label; no `session` forgets it.
+    /// Stores the leader's forge session for a label, or removes it if `session` is `None`.
     NoteSession { bridge: String, label: String, session: Option<Vec<u8>> },
-    /// Admits `count` such runs of this one job. `hired` must be the bridge's. A hire that has a
-    /// registration has taken the label's session.
+    /// Admits `count` copies of a run that has one runner job. `hired` must equal
+    /// `Bridge::provisioned`. A runner that has a registration takes over the label's session.
     Hire { hire: Arc<Hire>, hired: u64, count: u32, run: Arc<NewRun>, job: Arc<NewJob> },
-    /// The forge's job is about to begin under this lease. Another one changes nothing.
+    /// Records that a forge job is about to start under this lease. Only the first such proposal
+    /// for a runner has an effect.
     BeginHire { lease: Lease, job: Option<ForgeJob>, title: Option<Title> },
-    /// Nothing of these runs, which have ended, is left at their forge.
+    /// Removes the ephemeral runners of these finished runs, after they have been cleaned up on
+    /// their forges.
     SettleHires { runs: Vec<RunId> },
-    /// Replaces who the farm is at a forge; no `account` removes it.
+    /// Sets a forge account, or removes it if `account` is `None`.
     SetAccount { name: String, account: Option<Account> },
-    /// The events of this repository, `OWNER/NAME` in lower case, start runs of its project.
+    /// Connects a repository to a project, so that its events start runs. `name` is `OWNER/NAME` in
+    /// lower case.
     SetRepository { name: String, repository: NewRepository },
-    /// Heads that moved and start nothing. `is_all`: with these all of the repository's are known.
+    /// Updates a repository's heads without starting runs. `is_all` is true if this completes the
+    /// initial scan of the heads.
     NoteHeads { repository: String, moves: Vec<Move>, is_all: bool },
-    /// Something happened in a repository: see `events::queue`.
+    /// Records a repository event. See `events::queue`.
     AddEvent { event: Arc<NewEvent>, request: Option<Request> },
-    /// A stranger's commit may run; or an event that failed is to be tried again.
+    /// Approves an untrusted commit, or retries a failed event.
     ApproveEvent { event: EventKey, by: Principal },
-    /// Admits the run of this one job, which fetches the event's commit. `after`: its import before.
+    /// Admits a run with one job that fetches the event's commit. `after` is the event's previous
+    /// import run, if any.
     ImportEvent { event: EventKey, after: Option<RunId>, run: Arc<NewRun>, job: Arc<NewJob> },
-    /// All runs of the event were admitted. `after`: its import.
+    /// Finishes an event after all its runs have been admitted. `after` is the event's import run,
+    /// if any.
     EndEvent { event: EventKey, after: Option<RunId>, end: Arc<EventEnd> },
-    /// The forge has taken the last word of these reports, each of this version, or never will.
+    /// Removes pending commit statuses whose final state was delivered or given up. Each entry
+    /// includes the version that was sent.
     SettleReports { reports: Vec<(Check, u64)> },
-    /// A link to the page, by the hash of its secret.
+    /// Creates a sign-in link for the web UI. `link` is the hash of the link's secret.
     Invite { link: String, visit: Visit },
-    /// Ends a session or a link; a link may become this `session`.
+    /// Ends a web session or uses up a sign-in link. If `session` is set, the link is exchanged for
+    /// a session with that hash.
     EndVisit { hash: String, session: Option<String> },
-    /// Replaces who hears of the project's runs under this name; no `webhook` removes it.
+    /// Sets one of the project's outgoing webhooks, or removes it if `webhook` is `None`.
     SetWebhook { project: ProjectKey, name: String, webhook: Option<Webhook>, by: Principal },
-    /// What became of a webhook's deliveries, each by its number and run.
+    /// Records the results of a webhook's deliveries. Each delivery is identified by its number and
+    /// its run.
     SettleDeliveries { webhook: (ProjectId, String), settled: Vec<((u64, RunId), Option<Fate>)> },
-    /// Of environments, releases and rollouts.
+    /// A change to environments, approvals, releases or rollouts.
     Promotion { change: Arc<Promotion> },
 }
 

@@ -1,4 +1,5 @@
-//! Agents whose results are not believed. What they wrote stays where it is, and is no hit.
+//! Quarantines agents whose results are no longer trusted. Their cache entries are not deleted, but
+//! are treated as misses.
 
 use std::sync::Arc;
 
@@ -12,22 +13,23 @@ use crate::state::{State, Turn};
 use crate::tenancy::Quarantine;
 
 impl State {
-    /// That of the agent of this name, which need not be known any more.
+    /// The quarantine of the agent with this name. The agent itself need not exist any more.
     pub fn quarantine(&self, agent: &str) -> Option<&Quarantine> {
         self.quarantines.get(&agent.to_owned()).map(Arc::as_ref)
     }
 
-    /// By the agent's name.
+    /// All quarantines, sorted by agent name.
     pub fn quarantines(&self) -> impl Iterator<Item = (&str, &Quarantine)> {
         self.quarantines.iter().map(|(agent, row)| (agent.as_str(), row.as_ref()))
     }
 
-    /// Whether what this agent wrote at this time is not to be believed.
+    /// Whether a cache entry that this agent wrote at `written` must be treated as a miss.
     pub fn is_quarantined(&self, agent: &str, written: Timestamp) -> bool {
         self.quarantine(agent).is_some_and(|it| it.since <= written)
     }
 
-    /// A second one widens the first, and never narrows it.
+    /// Quarantines an agent. A second call can move the start of the quarantine earlier, but never
+    /// later.
     pub(crate) fn quarantine_agent(
         &mut self,
         turn: &Turn,
@@ -37,7 +39,8 @@ impl State {
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
         at_most("length of the agent name", agent.len(), NAME_BYTES_MAX)?;
-        // One that began later would let the agent write until then.
+        // A quarantine that starts in the future would let the agent write valid entries until
+        // then.
         let since = since.min(turn.now);
         match self.quarantine(agent) {
             Some(known) if known.since <= since => return Ok(()),

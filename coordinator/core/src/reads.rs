@@ -1,4 +1,4 @@
-//! What can be asked of a state. Nothing here is slower than the answer is long.
+//! Read-only queries on the state. Each query takes time proportional to the size of its result.
 
 use std::sync::Arc;
 
@@ -13,22 +13,23 @@ use crate::rows::{Agent, Artifact, Claim, Job, JobStatus, Run};
 use crate::state::State;
 
 impl State {
-    /// The jobs of which a step waits while another job executes the same.
+    /// The jobs that are waiting for another job to execute the same cached step.
     pub fn jobs_that_share(&self) -> impl Iterator<Item = &Job> {
         self.waiters.iter().filter_map(|(_, waiter)| self.leased_job(waiter.lease))
     }
 
-    /// Number of accepted proposals. Rows carry the version of their last change.
+    /// The number of accepted proposals. Rows record the version of their last change.
     pub fn version(&self) -> u64 {
         self.meta.version
     }
 
-    /// Number of applied proposals, refused ones counted.
+    /// The number of applied proposals, including rejected proposals.
     pub fn applied(&self) -> u64 {
         self.meta.applied
     }
 
-    /// Hash over every proposal, its outcome and its writes. Equal on equal replicas.
+    /// A hash over every proposal, its outcome and its writes. Replicas that applied the same log
+    /// have the same hash.
     pub fn chain(&self) -> [u8; 32] {
         self.meta.chain
     }
@@ -42,17 +43,16 @@ impl State {
         self.runs.get(&run).map(Arc::as_ref)
     }
 
-    /// Number of runs, finished ones counted.
+    /// The number of runs, including finished runs.
     pub fn runs_len(&self) -> usize {
         self.runs.len()
     }
 
-    /// Newest first.
     pub fn runs_newest_first(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().rev().map(|(_, run)| run.as_ref())
     }
 
-    /// Newest first, from the newest that is older than `run`: for the next page.
+    /// The runs that are older than `run`, newest first. Used for pagination.
     pub fn runs_older_than(&self, run: RunId) -> impl Iterator<Item = &Run> {
         self.runs.range(..run).rev().map(|(_, run)| run.as_ref())
     }
@@ -62,12 +62,12 @@ impl State {
         self.index.open.iter().filter_map(|run| self.run(*run))
     }
 
-    /// Which run the request was answered with.
+    /// The run that an earlier request with this ID resulted in, if the ID is still remembered.
+    /// Callers can use this to detect a duplicate before preparing a proposal.
     ///
     /// # Errors
     ///
-    /// [`Rejection::RequestBodyDiffers`] if it had another body. What the proposal
-    /// would answer, for callers that want to save the work before it.
+    /// Returns [`Rejection::RequestBodyDiffers`] if the earlier request had a different body.
     pub fn answered(
         &self,
         now: Timestamp,
@@ -90,42 +90,41 @@ impl State {
         self.jobs.get(&job).map(Arc::as_ref)
     }
 
-    /// The run that has this job.
+    /// The run that the job belongs to.
     pub fn run_of(&self, job: JobId) -> Option<&Run> {
         self.run(self.job(job)?.run)
     }
 
-    /// The jobs of a run by id.
+    /// The run's jobs, sorted by ID.
     pub fn jobs_of(&self, run: RunId) -> impl Iterator<Item = &Job> {
         self.job_ids(run).filter_map(|job| self.job(job))
     }
 
-    /// The jobs of a run whose last change is of a later version, oldest change first.
+    /// The run's jobs that changed after `version`, oldest change first.
     pub fn jobs_of_changed_since(&self, run: RunId, version: u64) -> impl Iterator<Item = &Job> {
         let last = (run, u64::MAX, JobId::from_counter(u64::MAX));
         let first = (run, version.saturating_add(1), JobId::default());
-        // `version` of all ones has nothing after it, and would make the range empty
-        // backwards.
+        // No version comes after `u64::MAX`, and the range could be inverted in that case.
         let range = (version < u64::MAX).then(|| self.index.jobs_by_version.range(first..=last));
         range.into_iter().flatten().filter_map(|(_, _, job)| self.job(*job))
     }
 
-    /// The jobs of a run that have ended, by id.
+    /// The run's finished jobs, sorted by ID.
     pub fn ended_jobs_of(&self, run: RunId) -> impl Iterator<Item = &Job> {
         self.jobs_of(run).filter(|job| job.outcome().is_some())
     }
 
-    /// One leg of a key of a run.
+    /// The run's job with this key and matrix index.
     pub fn leg(&self, run: RunId, key: &str, leg: u32) -> Option<&Job> {
         self.index.legs.get(&(run, key.to_owned(), leg)).and_then(|job| self.job(*job))
     }
 
-    /// Jobs that wait for an agent, those of unsealed runs not counted.
+    /// The number of jobs that wait for an agent. Jobs of unsealed runs are not counted.
     pub fn queue_len(&self) -> usize {
         self.index.queue_len
     }
 
-    /// Queued jobs by age, which is the order in which those of one project are placed.
+    /// The queued jobs, sorted by effective age. Jobs of the same project are placed in this order.
     pub fn queued(&self) -> Vec<&Job> {
         let projects = self.index.queue.values().flat_map(|projects| projects.values());
         let mut places: Vec<_> = projects.flatten().collect();
@@ -141,46 +140,46 @@ impl State {
         self.index.agents_by_name.get(name).and_then(|agent| self.agent(*agent))
     }
 
-    /// By name, from the first behind this one.
+    /// The agents whose names sort after `name`, in order. Used for pagination.
     pub fn agents_by_name_after(&self, name: &str) -> impl Iterator<Item = &Agent> {
         let after = (std::ops::Bound::Excluded(name.to_owned()), std::ops::Bound::Unbounded);
         self.index.agents_by_name.range(after).filter_map(|(_, agent)| self.agent(*agent))
     }
 
-    /// By id.
+    /// All agents, sorted by ID.
     pub fn agents(&self) -> impl Iterator<Item = &Agent> {
         self.agents.iter().map(|(_, agent)| agent.as_ref())
     }
 
-    /// The jobs that the agent holds leases of, by id.
+    /// The jobs that are leased to the agent, sorted by ID.
     pub fn leases_of(&self, agent: AgentId) -> impl Iterator<Item = &Job> {
         let last = JobId::from_counter(u64::MAX);
         let range = self.index.leases.range((agent, JobId::default())..=(agent, last));
         range.filter_map(|(_, job)| self.job(*job))
     }
 
-    /// Every leased job, by agent.
+    /// All leased jobs, sorted by agent.
     pub fn leased(&self) -> impl Iterator<Item = &Job> {
         self.index.leases.iter().filter_map(|(_, job)| self.job(*job))
     }
 
-    /// The current lease of this work.
+    /// The lease of this attempt, if the attempt is still running.
     pub fn lease(&self, work: Work) -> Option<Lease> {
         self.job(work.job).and_then(Job::lease).filter(|lease| lease.work == work)
     }
 
-    /// The job whose current lease this is: what fences a stale report.
+    /// The lease's job, or `None` if the lease has ended. This check fences off stale reports.
     pub fn leased_job(&self, lease: Lease) -> Option<&Job> {
         self.job(lease.work.job).filter(|job| job.lease() == Some(lease))
     }
 
-    /// Whether the lease is held and its job was asked to end.
+    /// Whether the lease is current and its job is being cancelled.
     pub fn is_cancelling(&self, lease: Lease) -> bool {
         let job = self.leased_job(lease);
         job.is_some_and(|job| matches!(job.status, JobStatus::Leased { cancelling: true, .. }))
     }
 
-    /// By name.
+    /// The run's artifacts, sorted by name.
     pub fn artifacts_of(&self, run: RunId) -> impl Iterator<Item = (&str, &Artifact)> {
         let from = self.artifacts.range((run, String::new())..);
         from.take_while(move |((of, _), _)| *of == run)
@@ -191,16 +190,17 @@ impl State {
         self.claims.get(&(scope.clone(), *action)).map(Arc::as_ref)
     }
 
-    /// Who waits for the claim, first come first.
+    /// The leases that wait for the claim, in arrival order.
     pub fn waiters(&self, scope: &ProjectName, action: &Digest) -> impl Iterator<Item = Lease> {
         let key = (scope.clone(), *action);
         let range = (key.clone(), 0)..=(key, u64::MAX);
         self.waiters.range(range).map(|(_, waiter)| waiter.lease)
     }
 
-    /// Runs that [`crate::Proposal::RetireRuns`] may name now, `max` at most: finished
-    /// ones beyond `keep` or their project's limit, or beyond what there is room for, and
-    /// ones whose submitter was gone for so long before sealing them that it cannot come back.
+    /// Up to `max` runs that [`crate::Proposal::RetireRuns`] may remove now.
+    ///
+    /// These are the finished runs beyond `keep`, a project's limit or the row limit, and the
+    /// unsealed runs whose submitter can no longer complete them.
     pub fn runs_to_retire(&self, keep: usize, max: usize) -> Vec<RunId> {
         self.runs_to_retire_ended_by(keep, max, Timestamp::from_ms(u64::MAX))
     }
@@ -219,8 +219,8 @@ impl State {
         finished.chain(abandoned).take(max).collect()
     }
 
-    /// Whether the run was never sealed, and the request that would go on with it
-    /// is forgotten.
+    /// Whether the run was never sealed and its request ID has expired, so that the submitter
+    /// cannot resume the submission.
     pub(crate) fn is_abandoned(&self, now: Timestamp, run: RunId) -> bool {
         self.run(run).is_some_and(|run| {
             !run.sealed && !run.has_ended() && now.since_ms(run.created) >= REQUEST_ID_TTL_MS

@@ -10,7 +10,7 @@
 //!   same backup gets higher identifiers than the first cluster. Basing the jump on a count of
 //!   restores would not work, because no place to store the count survives a restore.
 //! - A run that was in progress continues, but deploys nothing until it is retried
-//!   (`Run::doubted`). The old cluster may have finished that run and deployed newer ones.
+//!   (`Run::predates_restore`). The old cluster may have finished that run and deployed newer ones.
 
 use std::sync::Arc;
 
@@ -25,23 +25,28 @@ use crate::rows::{Agent, Job};
 use crate::state::{State, Turn};
 use crate::table::{Row, Table};
 
-/// By how much the counters of runs and agents jump, and agents' incarnations: more than
-/// any group admits between a backup and its restoration.
+/// The minimum jump of run IDs, agent IDs and incarnations in a restore. It exceeds what any
+/// cluster issues between a backup and its restore.
 pub const RUNS_GAP: u64 = 10_000_000;
 
-/// By how much epochs, versions and the counter of jobs jump: ten days of ten thousand
-/// assignments a second.
+/// The minimum jump of epochs, versions and job IDs in a restore. It covers ten days at 10,000
+/// assignments per second.
 pub const EPOCHS_GAP: u64 = 10_000_000_000;
 
-/// By how much more for each millisecond of the state's age: ten thousand a second; and [`RUNS_GAP`] by a thousandth of it.
+/// The extra jump of epochs per millisecond of the state's age, which is 10,000 per second.
+/// [`RUNS_GAP`] grows at a thousandth of this rate.
 const EPOCHS_PER_MS: u64 = 10;
 
-/// Ten years. With a clock that is far off, numbers stay within what JSON and shells count exactly.
+/// The cap on the state's age: ten years. Even with a badly wrong clock, IDs stay in the range that
+/// JSON and shells represent exactly.
 const AGE_MS_MAX: u64 = 3_650 * 86_400_000;
 
 impl State {
-    /// Makes this the state of a new group. Who was a member of the old one, and whoever it
-    /// knew by certificate or token, is none here; who was denied still is. Jobs that ran begin again, uncounted.
+    /// Turns this state into the state of a new cluster.
+    ///
+    /// The old cluster's coordinators, certificates and tokens become invalid, but denied names
+    /// stay denied. Running jobs are queued again if they are safe to repeat, without counting the
+    /// attempt.
     pub(crate) fn found_anew(
         &mut self,
         turn: &mut Turn,
@@ -49,7 +54,8 @@ impl State {
         held: bool,
         age_ms: u64,
     ) -> Result<(), Rejection> {
-        // An earlier version would not know of it, and there are no secrets but a run's own.
+        // Do not pause below level 3. An older version would ignore the pause, and such a farm has
+        // no project secrets to protect.
         self.meta.held |= held && self.is_at(LEVEL_THIRD);
         let more = age_ms.min(AGE_MS_MAX) * EPOCHS_PER_MS;
         let (epochs, runs) = (EPOCHS_GAP + more, RUNS_GAP + more / (EPOCHS_GAP / RUNS_GAP));
@@ -57,8 +63,8 @@ impl State {
         let counters = &mut self.meta.counters;
         counters.run = RunId::from_counter(counters.run.counter() + runs);
         counters.agent = AgentId::from_counter(counters.agent.counter() + runs);
-        // The other group's later projects have blobs under their numbers, and so have those of a
-        // drill with the same backup.
+        // Derive the jump of project IDs from the cluster ID. Both the old cluster and a test
+        // restore of the same backup may have stored blobs under later project IDs.
         let [a, b, c, ..] = *blake3::hash(cluster.as_bytes()).as_bytes();
         counters.project += RUNS_GAP * (1 + u64::from_be_bytes([0, 0, 0, 0, 0, a, b, c]));
         counters.job = JobId::from_counter(counters.job.counter() + epochs);
@@ -84,10 +90,11 @@ impl State {
         clear(&mut self.authorities);
         clear(&mut self.tokens);
         clear(&mut self.visits);
-        // One may have been removed or denied since.
+        // An issuer may have been removed or denied since the backup.
         clear(&mut self.issuers);
         self.forget_members();
-        // A name stays out, whichever CA would sign for it. No replica reads this from a log: it takes no level.
+        // Denied names stay denied under any CA. This proposal is never replayed from a log, so the
+        // behavior needs no feature level.
         let is_name = |who: &str| {
             [Role::Agent, Role::Client, Role::Admin]
                 .iter()
@@ -95,7 +102,8 @@ impl State {
         };
         let denied = self.denied.iter().map(|(who, _)| who.clone());
         self.denied.remove_all(denied.filter(|who| !is_name(who)).collect());
-        // Whoever watched the old group may have seen them in a later state.
+        // Give open runs and their jobs the new version, because watchers of the old cluster may
+        // have seen a later state.
         let open: Vec<RunId> = self.open_runs().map(|run| run.id).collect();
         for run in open {
             self.edit_run(turn, run, |_| ());
@@ -109,8 +117,8 @@ impl State {
         Ok(())
     }
 
-    /// Whether the farm was restored, and no job begins before an admin says so: it may be a drill,
-    /// and jobs deploy.
+    /// Whether the farm is paused after a restore. No job starts until an admin resumes the farm,
+    /// because the restore may be only a drill and jobs can deploy.
     pub const fn is_held(&self) -> bool {
         self.meta.held
     }
@@ -121,7 +129,8 @@ impl State {
         Ok(())
     }
 
-    /// But for whose a name with grants is: its key gets it again, with any token.
+    /// Removes all members except those whose names have grants. The original key of such a member
+    /// can reclaim its name with any join token.
     fn forget_members(&mut self) {
         let members = self.members.iter().map(|(who, row)| (who.clone(), Enrolled::clone(row)));
         for (who, row) in members.collect::<Vec<_>>() {

@@ -1,5 +1,6 @@
-//! Replicas: the directories that belong to the group, and where they listen. Who of
-//! them votes is Raft's own configuration, which follows these rows.
+//! Tracks the cluster's coordinators, their addresses and the feature levels that they support.
+//!
+//! The set of voters is part of Raft's own configuration, which is updated to match these rows.
 
 use std::sync::Arc;
 
@@ -12,44 +13,47 @@ use crate::limits::{REPLICAS_MAX, at_most, one_more};
 use crate::members::Replica;
 use crate::state::{State, Turn};
 
-/// Who founds a group has this id, so that it is never given to another.
+/// The replica ID of the coordinator that founds a cluster. No other coordinator is ever admitted
+/// under this ID.
 pub const FOUNDER: u64 = 1;
 
-/// Hexadecimal digits of the name of a directory.
+/// The number of hexadecimal digits in a storage ID.
 const STORAGE_ID_LEN: usize = 32;
 
 impl State {
-    /// The level in force.
+    /// The cluster's current feature level.
     pub fn feature_level(&self) -> u32 {
         self.meta.level.max(LEVEL_FIRST)
     }
 
-    /// Whether what this level changed counts.
+    /// Whether the cluster has reached this feature level.
     pub(crate) fn is_at(&self, level: u32) -> bool {
         self.feature_level() >= level
     }
 
-    /// The level that all replicas know; none where no replica is known, as with one that is
-    /// alone and has no address.
+    /// The highest feature level that all replicas support. `None` if no replica is registered, as
+    /// with a single coordinator that has no network address.
     pub fn feature_level_known(&self) -> Option<u32> {
         self.present().map(|replica| replica.level).min()
     }
 
-    /// The later level that all replicas know, and when the last one that did not was upgraded or left.
-    /// None for a new group: it has no earlier version to go back to.
+    /// The higher feature level that all replicas now support, and the time at which the last older
+    /// replica was upgraded or removed. `None` for a new cluster, which has no earlier version to
+    /// roll back to.
     pub fn pending_upgrade(&self) -> Option<(u32, Timestamp)> {
         let known = self.feature_level_known().filter(|known| *known > self.feature_level())?;
         Some((known, self.meta.upgraded?))
     }
 
-    /// Whether all replicas hash the same into the chain, as far as `replica` can tell, whose
-    /// version knows `level`. Its own row may still tell of the version that it had before.
+    /// Whether all replicas compute the hash chain in the same way, from the viewpoint of
+    /// `replica`, whose version supports `level`. False while the replica's own row still shows its
+    /// previous version.
     pub fn chain_is_common(&self, replica: u64, level: u32) -> bool {
         let told = self.replica(replica).is_none_or(|row| row.level == level);
         told && self.is_of_one_version()
     }
 
-    /// How many proposals had been applied when the chain began.
+    /// The number of proposals that had been applied when the hash chain last restarted.
     pub const fn chain_from(&self) -> u64 {
         self.meta.chain_from
     }
@@ -85,7 +89,7 @@ impl State {
         Ok(())
     }
 
-    /// What is not in force yet changes nothing.
+    /// Rejects a proposal that needs a higher feature level than the cluster has.
     pub(crate) fn check_level(&self, level: u32) -> Result<(), Rejection> {
         match self.feature_level() {
             current if level > current => Err(Rejection::FeatureLevel { level, current }),
@@ -93,7 +97,8 @@ impl State {
         }
     }
 
-    /// A replica of a version that knows less than is in force would not understand the log.
+    /// Rejects a replica that does not support the cluster's feature level, because it could not
+    /// read the log.
     pub(crate) fn check_replica_level(&self, level: u32) -> Result<(), Rejection> {
         match self.feature_level() {
             current if current > LEVEL_FIRST && level < current => {
@@ -107,17 +112,18 @@ impl State {
         self.replicas.get(&id).map(Arc::as_ref)
     }
 
-    /// The replica of a directory, removed or not.
+    /// The replica with this storage ID, even if it was removed.
     pub fn replica_by_storage(&self, storage_id: &str) -> Option<&Replica> {
         self.replicas().find(|replica| replica.storage_id == storage_id)
     }
 
-    /// In the order of their ids, the removed ones with them.
+    /// All replicas, sorted by ID, including removed replicas.
     pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.iter().map(|(_, replica)| replica.as_ref())
     }
 
-    /// A known directory keeps its id, whatever else it says of itself.
+    /// Adds a replica under a new ID. A known storage ID keeps its replica ID, and only its address
+    /// and level are updated.
     pub(crate) fn admit_replica(
         &mut self,
         turn: &Turn,
@@ -137,8 +143,8 @@ impl State {
         Ok(())
     }
 
-    /// What a member says of itself under the id that it has. The founder of a group, and
-    /// who carries one on alone, become known by it.
+    /// Updates the address and level of the replica with this ID. Creates the row for a cluster's
+    /// founder, or for a coordinator that continues a cluster alone.
     pub(crate) fn update_replica(
         &mut self,
         turn: &Turn,
@@ -154,13 +160,14 @@ impl State {
             _ if other => return Err(Rejection::ReplicaDiffers),
             Some(known) if known.storage_id != storage_id => return Err(Rejection::ReplicaDiffers),
             Some(known) if known.removed => return Err(Rejection::ReplicaRemoved),
-            // Written only where something changes: it is asked at every start.
+            // Every coordinator proposes this at startup, so write the row only if it changes.
             Some(known) if known.endpoint == endpoint && known.level == level => return Ok(()),
             Some(known) => {
                 let row = Replica { endpoint, level, version: turn.version, ..known.clone() };
                 self.set_replica(turn, row);
             }
-            // Never given out; and what is counted from must not be somebody's choice.
+            // Reject an ID that was never issued, so that a caller cannot choose the counter's
+            // value.
             None if id == 0 || id > self.meta.counters.replica.max(FOUNDER) => {
                 return Err(Rejection::ReplicaUnknown);
             }
@@ -200,7 +207,8 @@ impl State {
             let is_upgrade = knew.is_some() && knows > Some(self.feature_level());
             self.meta.upgraded = is_upgrade.then_some(turn.now);
         }
-        // What the last one of another version hashed, or sent to others, is not comparable.
+        // Restart the chain once the last replica of another version is gone. Hashes that it
+        // computed or sent to others are not comparable.
         if !was_of_one_version && self.is_of_one_version() {
             self.begin_chain();
         }
@@ -227,7 +235,7 @@ impl State {
         self.set_replica(turn, row);
     }
 
-    /// Forgets the replica that was removed first, where the table is full.
+    /// If the replicas table is full, evicts the replica that was removed longest ago.
     fn make_room_for_a_replica(&mut self) -> Result<(), Rejection> {
         if self.replicas.len() < REPLICAS_MAX {
             return Ok(());

@@ -1,10 +1,12 @@
-//! A run that has ended goes on: from what failed or was cancelled.
+//! Retries the failed and cancelled jobs of a finished run.
 //!
-//! What succeeded stays as it is. What failed or was cancelled is queued again, as the
-//! next attempt of the same job, with all its retries. What depended on these is forgotten
-//! and planned anew, for the planner must see how they end this time; only the proposer
-//! knows the pipeline, so it names the keys, and the run's revision, which counts retries
-//! too: between the two nothing of an ended run changes.
+//! Successful jobs are kept. Each failed or cancelled job is queued as its next attempt, with its
+//! retry limits reset. Jobs that depend on them are removed and planned again, because the planner
+//! must see the new results.
+//!
+//! Only the proposer has the workflow, so the proposal lists the keys of the dependent jobs. The
+//! proposal also includes the run's revision. A finished run changes only through a retry, which
+//! increments the revision.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,7 +54,7 @@ impl State {
             let failed = job.outcome().is_some_and(|outcome| {
                 matches!(outcome.conclusion, Conclusion::Failure | Conclusion::Cancelled)
             });
-            // One that never had a spec was found impossible, which only a plan can change.
+            // A job without a specification failed during planning, so it must be planned again.
             let has_spec = job.definition.spec.size > 0;
             if is_again(job) || (failed && !has_spec) {
                 forgotten.push(job.id);
@@ -88,19 +90,20 @@ impl State {
         let retried_by =
             Some(request.principal.clone()).filter(|it| it != by && self.is_at(LEVEL_ELEVENTH));
         self.remember(turn.now, request, id)?;
-        // It has ended, and so is in no group.
+        // A finished run is in no concurrency group, so its group can safely be changed here.
         self.edit_run(turn, id, |run| (run.definition, run.retried_by) = (definition, retried_by));
         self.reopen(turn, id);
         self.report_again(turn, id);
         self.forget_jobs(turn, id, &forgotten);
-        // Who is ahead of whom is another question than when the run began.
+        // Recompute the fairness penalties, because only the retried jobs are queued now.
         let takes_turns = self.is_at(LEVEL_SECOND);
         for (ahead, job) in (0..).zip(&queued) {
             self.queue_again(turn, *job, if takes_turns { ahead } else { 0 });
         }
         self.count_anew(turn, id);
         for job in queued {
-            // Votes are used up, and one that is refused may have ended the other legs.
+            // Each deployment needs new approvals. Skip jobs that are no longer queued, because
+            // refusing one request can cancel the rest of its matrix.
             if let Some(deploy) =
                 self.deploy(job).filter(|_| self.job(job).is_some_and(Job::is_queued))
             {
@@ -140,8 +143,8 @@ impl State {
         }
     }
 
-    /// Forgets jobs of a run. What they recorded stays until their successors record it: one may
-    /// have overwritten what a job made that is over, and wants that again.
+    /// Removes jobs that will be planned again. Their artifacts stay until their successors replace
+    /// them, because a successor may need an artifact that its predecessor overwrote.
     fn forget_jobs(&mut self, turn: &Turn, id: RunId, jobs: &[JobId]) {
         if !self.is_at(LEVEL_SECOND) {
             let artifacts = self.artifacts_of(id).filter(|(_, row)| jobs.contains(&row.job));
@@ -156,13 +159,14 @@ impl State {
         }
     }
 
-    /// Whether the word of one who vouched for a run counts yet.
+    /// Whether the client that vouched for a run still has the `vouch` permission and is not
+    /// denied.
     pub(crate) fn still_vouches(&self, by: &steading_model::Principal, project: &str) -> bool {
         !self.is_denied(&subject(Role::Client, by.as_str()))
             && self.check_right(by, project, Right::Run, true).is_ok()
     }
 
-    /// For [`Job::run_attempt`].
+    /// The value for [`Job::run_attempt`] of a job that is queued now.
     pub(crate) fn run_attempt(&self, id: RunId) -> Option<u32> {
         self.run(id).filter(|_| self.is_at(LEVEL_NINTH)).map(|run| run.retries + 1)
     }
@@ -188,7 +192,7 @@ impl State {
         });
     }
 
-    /// Counts the jobs of an open run of which nothing is leased.
+    /// Recomputes the counters of a reopened run. None of the run's jobs may be leased.
     fn count_anew(&mut self, turn: &Turn, id: RunId) {
         let mut counts = JobCounts::default();
         let mut steps = StepCounts::default();

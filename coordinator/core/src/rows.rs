@@ -1,5 +1,6 @@
-//! The rows of the state: what is remembered of runs, jobs, agents, claims,
-//! requests and artifacts. Additive, like everything that is encoded.
+//! Row types for runs, jobs, agents, claims, artifacts and concurrency groups.
+//!
+//! The encoding is positional, so new fields may only be appended.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,49 +14,51 @@ use steading_model::{
 
 use crate::proposal::{Lease, NewAgent, NewJob, NewRun, Outcome};
 
-/// One accepted submission of a pipeline.
+/// One execution of a workflow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
     pub id: RunId,
     pub definition: Arc<NewRun>,
-    /// All jobs of the first plan are here. Nothing starts before.
+    /// Whether all jobs of the first plan have been added. No job starts before then.
     pub sealed: bool,
-    /// Every job of the pipeline is planned: no plan is ever due again.
+    /// Whether every job of the workflow has been planned, so that no further plan is due.
     pub complete: bool,
-    /// What the next plan must name. Counts accepted plans, and cancels, so that
-    /// no plan made before a cancel is accepted after it.
+    /// The revision that the next plan must be based on. Accepted plans and cancellations increment
+    /// it, so a plan that was computed before a cancellation is rejected.
     pub revision: u32,
-    /// How many of the needed jobs had ended when the last accepted plan was made.
+    /// The value of `needed_ended` that the last accepted plan was based on.
     pub needed_planned: u32,
-    /// How many of the needed jobs have ended.
+    /// The number of finished jobs that other jobs list in `needs`.
     pub needed_ended: u32,
     pub cancel: Option<Cancel>,
     pub counts: JobCounts,
-    /// Summed over the jobs' last attempts.
+    /// The step counts, summed over the last attempt of each job.
     pub steps: StepCounts,
-    /// Artifacts recorded so far.
+    /// The number of artifacts recorded so far.
     pub artifacts: u32,
-    /// Set once, when the run ends.
+    /// `None` while the run is in progress.
     pub conclusion: Option<Conclusion>,
     pub created: Timestamp,
-    /// Zero while the run goes on.
+    /// Zero while the run is in progress.
     pub finished: Timestamp,
     /// State version of the last change of the run, its jobs or its artifacts.
     pub version: u64,
-    /// A plan was made on the end of every job, and neither added one nor said that it
-    /// was the last.
+    /// Whether a plan that was computed after all jobs had finished neither added a job nor marked
+    /// the run as complete.
     pub stalled: bool,
-    /// Waits for its concurrency group: nothing of it starts.
+    /// Whether the run waits for its concurrency group. None of its jobs starts meanwhile.
     pub waits: bool,
-    /// A plan is due whatever has ended: the run was retried.
+    /// Whether a plan is due because the run was retried, even if no further job has finished.
     pub replan: bool,
-    /// How often somebody had it go on after its end.
+    /// The number of times that the run was retried.
     pub retries: u32,
-    /// When that was last; not noted before the sixth feature level.
+    /// When the run was last retried. Not recorded below feature level 6.
     pub retried: Option<Timestamp>,
-    /// It was open when the farm was restored, and was not retried since: the old farm may have done all of it, and more.
+    /// Whether the run was in progress when the farm was restored, and has not been retried since.
+    /// The old cluster may have finished this run and later runs.
     pub doubted: bool,
-    /// Who had it go on last, if that was another than its submitter; not noted before the eleventh feature level.
+    /// The user who last retried the run, if different from the submitter. Not recorded below
+    /// feature level 11.
     pub retried_by: Option<Principal>,
 }
 
@@ -66,9 +69,11 @@ record! { Run {
 } }
 
 impl Run {
-    /// Whether the planner is to be asked: jobs that others need have ended since
-    /// the last plan, or nothing is left whose end could ask for one (the first plan
-    /// was empty, or a leader died between the chunks of a large one).
+    /// Whether the planner must run.
+    ///
+    /// That is the case after a retry, when needed jobs have finished since the last plan, or when
+    /// no unfinished job is left to trigger a plan. The last case arises if the first plan was
+    /// empty, or if a leader died between the batches of a large plan.
     pub const fn is_plan_due(&self) -> bool {
         let unplanned_end = self.needed_ended > self.needed_planned;
         let nothing_to_wait_for = self.counts.unfinished() == 0 && !self.stalled;
@@ -78,7 +83,7 @@ impl Run {
             && (self.replan || unplanned_end || nothing_to_wait_for)
     }
 
-    /// Whether its jobs may be placed.
+    /// Whether the run's jobs may be placed.
     pub const fn is_started(&self) -> bool {
         self.sealed && !self.waits
     }
@@ -87,30 +92,30 @@ impl Run {
         self.conclusion.is_some()
     }
 
-    /// Its jobs and artifacts.
+    /// The number of the run's jobs and artifacts.
     pub(crate) const fn rows(&self) -> usize {
         self.counts.total as usize + self.artifacts as usize
     }
 }
 
-/// Somebody's wish that a run end.
+/// A request to cancel a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cancel {
-    /// Who wished it; the run's own submitter where it was the farm.
+    /// The user who cancelled the run, or the run's submitter if `by_farm` is set.
     pub principal: Principal,
     /// At most [`steading_model::limits::CANCEL_REASON_BYTES_MAX`].
     pub reason: String,
     pub at: Timestamp,
-    /// Nobody asked for it: a newer run made this one superfluous, or it closed a cycle
-    /// of waits.
+    /// Whether the farm cancelled the run itself, for example because a newer run superseded it or
+    /// to break a deadlock.
     pub by_farm: bool,
-    /// Steps with `always()` end, too. Not noted before the seventh feature level.
+    /// Whether `always()` steps are stopped too. Not recorded below feature level 7.
     pub forced: bool,
 }
 
 record! { Cancel { principal, reason, at, by_farm, forced } }
 
-/// Jobs of a run by what became of them.
+/// The number of a run's jobs in each status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobCounts {
     pub total: u32,
@@ -119,7 +124,7 @@ pub struct JobCounts {
     pub failed: u32,
     pub cancelled: u32,
     pub skipped: u32,
-    /// Of the failed ones, those that fail the run.
+    /// The number of failed jobs without `continue-on-error`.
     pub failing: u32,
 }
 
@@ -139,18 +144,18 @@ impl JobCounts {
         }
     }
 
-    /// Jobs that have ended, however.
+    /// The number of finished jobs, with any conclusion.
     pub const fn done(&self) -> u32 {
         let ran = self.succeeded.saturating_add(self.failed);
         ran.saturating_add(self.cancelled).saturating_add(self.skipped)
     }
 
-    /// Jobs that are queued or leased.
+    /// The number of jobs that are queued or leased.
     pub const fn unfinished(&self) -> u32 {
         self.total.saturating_sub(self.done())
     }
 
-    /// Jobs that wait for an agent.
+    /// The number of unfinished jobs that are not leased.
     pub const fn queued(&self) -> u32 {
         self.unfinished().saturating_sub(self.leased)
     }
@@ -161,38 +166,41 @@ impl JobCounts {
 pub struct Job {
     pub id: JobId,
     pub run: RunId,
-    /// As the planner made it; `decided` is moved to `status`, `deploy` to a row of its own.
+    /// The planner's definition. Its `decided` field is moved to `status`, and its `deploy` field
+    /// to a separate row.
     pub definition: Arc<NewJob>,
-    /// The run's, so that the queue needs one row only.
+    /// The effective priority, which defaults to the run's. Stored here so that the queue index
+    /// needs only the job's row.
     pub priority: i32,
     pub status: JobStatus,
-    /// Attempts made so far, and so the number of the last one.
+    /// The number of attempts so far, which is also the number of the latest attempt.
     pub attempts: u32,
-    /// Of these, how many ended by the farm's own fault. Bounded.
+    /// The number of attempts that were retried after an infrastructure failure. Bounded.
     pub infrastructure_retries: u32,
-    /// Who held the last attempt.
+    /// The agent of the latest attempt.
     pub agent: Option<AgentId>,
-    /// When the job was first queued. Kept over retries, so that a retried job is
-    /// at the head of its queue again.
+    /// When the job was queued. Automatic retries keep this time, so that the job returns to the
+    /// front of the queue.
     pub queued: Timestamp,
-    /// When the last attempt was granted; zero while there was none.
+    /// When the latest attempt was leased, or zero before the first attempt.
     pub started: Timestamp,
-    /// Zero while the job goes on.
+    /// Zero until the job has finished.
     pub finished: Timestamp,
     /// State version of the last change.
     pub version: u64,
-    /// Of the attempts, how many ended by the job's own fault and were followed by another.
+    /// The number of attempts that were retried after a failure that was the job's own fault.
     pub user_retries: u32,
-    /// Of the attempts, how many lost their machine to somebody who pays more.
+    /// The number of attempts whose spot machine was preempted.
     pub preemptions: u32,
-    /// The pool that the last of these was in: the next attempt goes elsewhere where it can.
+    /// The pool of the latest preemption. The next attempt avoids this pool if possible.
     pub avoid_pool: Option<String>,
-    /// Waits for its concurrency group, or for its environment.
+    /// Whether the job waits for its concurrency group or its environment.
     pub waits: bool,
-    /// Jobs of its run that had not ended when it came, or came back with a retry: runs take
-    /// turns. None once it was leased.
+    /// The fairness penalty: the number of the run's unfinished jobs when this job was added or
+    /// retried. The penalty lets runs take turns, and is cleared once the job is leased.
     pub ahead: u32,
-    /// The attempt of its run, from 1, in which it came or last came back; not noted before the ninth feature level.
+    /// The attempt of the run, from 1, in which the job was added or last retried. Not recorded
+    /// below feature level 9.
     pub run_attempt: Option<u32>,
     /// Whether the latest attempt has started a step with side effects.
     pub began_side_effects: bool,
@@ -215,7 +223,7 @@ impl Job {
         }
     }
 
-    /// How the job ended.
+    /// The job's outcome, or `None` if the job has not finished.
     pub const fn outcome(&self) -> Option<&Outcome> {
         match &self.status {
             JobStatus::Done { outcome } => Some(outcome),
@@ -223,7 +231,7 @@ impl Job {
         }
     }
 
-    /// Whether it has failed, and may not.
+    /// Whether the job failed and does not have `continue-on-error`.
     pub fn fails_its_run(&self) -> bool {
         !self.definition.continue_on_error
             && self.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
@@ -233,20 +241,22 @@ impl Job {
         matches!(self.status, JobStatus::Queued)
     }
 
-    /// Whether an agent has had it since it was queued: after a retry `started` is still that of the attempt before.
+    /// Whether the job has been leased since it was last queued. After a retry of the run,
+    /// `started` still refers to the previous attempt.
     pub fn has_begun(&self) -> bool {
         self.attempts > 0 && self.started >= self.queued
     }
 }
 
-/// Where a job stands.
+/// The stage of a job's lifecycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobStatus {
-    /// Waits for an agent.
+    /// The job waits to be leased.
     Queued,
-    /// An agent may report it. `cancelling`: it was asked to end the job.
+    /// The job is leased to an agent. `cancelling` is true once the agent has been signalled to
+    /// cancel the job.
     Leased { agent: AgentId, incarnation: Incarnation, epoch: Epoch, cancelling: bool },
-    /// Ended. Absorbs: nothing changes it any more.
+    /// The job has finished. Only a retry of the run changes this status.
     Done { outcome: Outcome },
 }
 
@@ -256,13 +266,14 @@ variants! { JobStatus {
     2 = Done { outcome },
 } }
 
-/// What the legs of a matrix share. Only keys that fail fast or bound their
-/// parallel legs have one.
+/// The state that the jobs of a matrix share. The row exists only for a matrix with `fail-fast` or
+/// `max-parallel`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Matrix {
-    /// A leg failed: the others are cancelled, also those that come later.
+    /// Whether a job has failed. The matrix's other jobs are then cancelled, including jobs that
+    /// are added later.
     pub failed: bool,
-    /// Legs that are leased.
+    /// The number of the matrix's jobs that are leased.
     pub leased: u32,
 }
 
@@ -273,22 +284,23 @@ record! { Matrix { failed, leased } }
 pub struct Agent {
     pub id: AgentId,
     pub definition: Arc<NewAgent>,
-    /// The current one.
+    /// The current incarnation, which increases each time the agent registers.
     pub incarnation: Incarnation,
-    /// Left on purpose; takes no more work until it registers again.
+    /// Whether the agent has left deliberately. It gets no more jobs until it registers again.
     pub retired: bool,
     /// When the current incarnation registered.
     pub registered: Timestamp,
     pub version: u64,
-    /// Somebody wants it to get no more work. Outlasts its incarnations.
+    /// Whether the agent is cordoned and so gets no new jobs. Survives restarts of the agent.
     pub cordoned: bool,
-    /// Somebody wants it empty. Outlasts its incarnations.
+    /// The agent's drain request, if any. Survives restarts of the agent.
     pub drain: Option<Drain>,
-    /// When its machine goes away, as it said; zero where it said nothing.
+    /// When the agent's machine will shut down, as announced by the agent. Zero if no shutdown was
+    /// announced.
     pub leaves: Timestamp,
-    /// Never to come back.
+    /// Whether the agent was removed permanently.
     pub removed: bool,
-    /// Starts before the current one, the latest last; bounded.
+    /// The start IDs of recent earlier incarnations, oldest first.
     pub earlier_starts: Vec<u64>,
     /// The only project that a restricted agent serves, set by its first job. `None` for any other
     /// agent, and below feature level 14. See [`NewAgent::is_restricted`].
@@ -306,43 +318,43 @@ impl Agent {
         self.project.as_ref().is_none_or(|only| only == project)
     }
 
-    /// Whether it may be given work.
+    /// Whether the agent may be assigned new jobs.
     pub fn takes_work(&self) -> bool {
         let leaves = self.leaves > Timestamp::default();
         !self.retired && !self.cordoned && self.drain.is_none() && !leaves && !self.removed
     }
 }
 
-/// Somebody's wish that an agent be empty.
+/// A request to drain an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drain {
     pub request: RequestId,
     pub since: Timestamp,
-    /// When what still runs is stopped; none: never.
+    /// When the jobs that are still running are stopped. `None` lets them finish.
     pub deadline: Option<Timestamp>,
 }
 
 record! { Drain { request, since, deadline } }
 
-/// Names a claim: cache scope and action.
+/// Identifies a claim by cache scope and action digest.
 pub type ClaimKey = (ProjectName, Digest);
 
 /// The right to execute one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub holder: Lease,
-    /// When `holder` got it.
+    /// When `holder` acquired the claim.
     pub since: Timestamp,
-    /// How many wait.
+    /// The number of waiters.
     pub waiters: u32,
-    /// The place in the line that the next waiter gets.
+    /// The queue position that the next waiter gets.
     pub next_place: u64,
 }
 
 record! { Claim { holder, since, waiters, next_place } }
 
-/// One who waits for a claim. A row of its own, so that a long line is not written
-/// again for each who joins.
+/// A lease that waits for a claim. Each waiter has its own row, so that adding a waiter does not
+/// rewrite a long queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiter {
     pub lease: Lease,
@@ -350,10 +362,10 @@ pub struct Waiter {
 
 record! { Waiter { lease } }
 
-/// Names a request: an id means something for its project and principal only.
+/// Identifies a client request. Request IDs are scoped to a project and a principal.
 pub(crate) type RequestKey = (ProjectName, Principal, RequestId);
 
-/// A remembered request, and its answer.
+/// A client request that has been applied, and the run that it resulted in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answered {
     /// Digest of the request's body.
@@ -374,15 +386,15 @@ pub struct Artifact {
     /// The job that recorded it.
     pub job: JobId,
     pub at: Timestamp,
-    /// Which attempt of the job; 0 where it was recorded before the second feature level.
+    /// The job attempt that recorded the artifact, or 0 below feature level 2.
     pub attempt: u32,
-    /// It stands where another job's did. Not noted before the seventh feature level.
+    /// Whether the artifact replaced another job's artifact. Not recorded below feature level 7.
     pub replaces: bool,
 }
 
 record! { Artifact { root, files, bytes, job, at, attempt, replaces } }
 
-/// Who is in a group.
+/// A run or job in a concurrency group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Member {
     Run { run: RunId },
@@ -400,42 +412,45 @@ impl fmt::Display for Member {
     }
 }
 
-/// A group's name means something within its project, or within a foreign run's scope.
+/// Identifies a concurrency group. Group names are scoped to the project, or to the cache scope for
+/// an untrusted run.
 pub type GroupKey = (ProjectName, String);
 
-/// A group that somebody is in.
+/// A concurrency group that has at least one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Goes on.
+    /// The member that may run.
     pub holder: Member,
-    /// Who waits, first come first. At most one, but for those who queue.
+    /// The waiting members, in order. There is normally at most one, unless they use `queue: max`.
     pub pending: Vec<Member>,
 }
 
 record! { Group { holder, pending } }
 
-/// An attempt after which there was another.
+/// A finished attempt that was followed by another attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedAttempt {
     pub agent: Option<AgentId>,
-    /// `None` where it succeeded, which the message says; or where nothing was tried: the lease came back before it was started.
+    /// `None` if the attempt succeeded, or if the lease was returned before the job started.
+    /// `message` distinguishes the two cases.
     pub class: Option<FailureClass>,
     pub message: String,
     pub started: Timestamp,
     pub ended: Timestamp,
-    /// What its agent reported, if it did. None before the second feature level.
+    /// The digest of the result that the agent reported, if any. Always `None` below feature level
+    /// 2.
     pub result: Option<Digest>,
 }
 
 record! { EndedAttempt { agent, class, message, started, ended, result } }
 
-/// Run, key and the id that the job had.
+/// Identifies a superseded job by its run, its key and its former ID.
 pub(crate) type AsideKey = (RunId, String, JobId);
 
-/// What is kept of a job that a retry plans anew.
+/// The remains of a job that a retry plans again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SetAside {
-    /// None where it has no spec.
+    /// `None` if the job had no specification.
     pub(crate) name: Option<String>,
     /// By attempt number, always including the last attempt. Empty if the job failed without one.
     pub(crate) attempts: BTreeMap<u64, EndedAttempt>,
@@ -443,11 +458,11 @@ pub(crate) struct SetAside {
 
 record! { SetAside { name, attempts } }
 
-/// Results of a job that were refused, because the lease was no longer the reporter's.
+/// A summary of a job's results that were rejected because their lease had ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleResults {
     pub count: u32,
-    /// Of the last one.
+    /// The attempt of the latest stale result. The following fields describe the same result.
     pub attempt: u32,
     pub epoch: Epoch,
     pub conclusion: Conclusion,
@@ -456,7 +471,7 @@ pub struct StaleResults {
 
 record! { StaleResults { count, attempt, epoch, conclusion, at } }
 
-/// For how long slots were held, or there.
+/// The time for which slots were used or available.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Usage {
     /// Milliseconds, summed over slots.
@@ -479,7 +494,7 @@ pub struct Deletion {
 record! { Deletion { project, project_id, manifest, at } }
 
 impl Deletion {
-    /// The space that holds the manifest and everything that it lists.
+    /// The cache namespace that holds the manifest and everything that the manifest lists.
     pub fn space(&self) -> Space {
         self.project_id.map_or(Space::UNDIVIDED, Space::from)
     }

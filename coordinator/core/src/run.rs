@@ -1,4 +1,5 @@
-//! Runs: admitted, extended, cancelled, ended, forgotten.
+//! Admits, extends, cancels, finishes and removes runs, and remembers request IDs to make client
+//! requests idempotent.
 
 use std::sync::Arc;
 
@@ -31,7 +32,8 @@ impl State {
         }
         let id = self.meta.counters.run.next();
         if self.is_at(LEVEL_EIGHTH) && jobs.iter().any(|job| job.goes_back) {
-            // Whoever may submit can use up the limits of a project, and only an admin can raise them.
+            // Exempt rollbacks from the project's limits. Any submitter can exhaust those limits,
+            // and only an admin can raise them.
             self.check_run_of_any_project(turn, &run)?;
             self.remember_within(turn.now, &run.request, id, false)?;
         } else {
@@ -141,13 +143,14 @@ impl State {
             run.revision += 1;
             run.needed_planned = run.needed_planned.max(seen);
             run.complete = complete;
-            // A plan in chunks may end after any of them; an empty one was the whole.
+            // Keep `replan` set between the batches of a plan, because the remaining batches may
+            // never arrive. An empty plan has no further batches.
             run.replan &= !complete && !jobs.is_empty();
             run.stalled = jobs.is_empty() && run.counts.unfinished() == 0;
         });
         match jobs.as_slice() {
-            // Says why the run cannot go on: it has room also where nothing else has, for a run
-            // has one such job at most.
+            // A single failed job that completes the run reports a planning error. It is exempt
+            // from the job limits, because a run has at most one such job.
             [job] if complete && fails(job) && self.is_at(LEVEL_SECOND) => {
                 jobs.into_iter().try_for_each(|job| self.add_job(turn, id, job))
             }
@@ -157,7 +160,8 @@ impl State {
         Ok(())
     }
 
-    /// `force`: what it would do `always()` ends too, or is never planned.
+    /// Cancels a run at a user's request. With `force`, `always()` jobs are also cancelled, or
+    /// never planned.
     pub(crate) fn cancel_run(
         &mut self,
         turn: &mut Turn,
@@ -172,7 +176,8 @@ impl State {
         let run = self.open_run(id)?;
         let first = run.cancel.is_none();
         let remembered = self.remember(turn.now, request, id);
-        // Who has no room for another request id still makes some by ending what goes on.
+        // Allow the cancellation even if the request ID cannot be stored, so that a client at its
+        // quota can still free capacity.
         if !self.is_at(LEVEL_SECOND) {
             remembered?;
         }
@@ -190,7 +195,8 @@ impl State {
                 run.cancel.iter_mut().for_each(|cancel| cancel.forced = forced);
             });
             for job in Vec::from_iter(self.job_ids(id)) {
-                // Who has heard of the cancel is to hear of the force.
+                // An agent that already received the normal cancellation must be signalled again,
+                // now that the cancellation is forced.
                 if let Some(lease) = self
                     .job(job)
                     .and_then(Job::lease)
@@ -205,14 +211,15 @@ impl State {
         Ok(())
     }
 
-    /// Whether the job's steps are to end at once. Never those of a deploy, which may be on its way back.
+    /// Whether the job's steps must be stopped immediately. Never true for a deployment, which may
+    /// be rolling back.
     pub fn is_forced(&self, job: &Job) -> bool {
         let cancel = self.run(job.run).and_then(|run| run.cancel.as_ref());
         cancel.is_some_and(|it| it.forced) && self.request_of(job.id).is_none()
     }
 
-    /// Cancels a run that goes on and was not cancelled. `principal` is `None` where the
-    /// farm does it by itself.
+    /// Cancels a run that is in progress and not yet cancelled. `principal` is `None` if the farm
+    /// cancels the run itself.
     pub(crate) fn cancel_open_run(
         &mut self,
         turn: &mut Turn,
@@ -232,11 +239,11 @@ impl State {
         };
         self.edit_run(turn, id, |run| {
             run.cancel = Some(cancel);
-            // A plan that is being made does not know of the cancel yet, and would
-            // start jobs as if nothing had happened.
+            // Invalidate any plan in flight, which would start jobs as if the run had not been
+            // cancelled.
             run.revision += 1;
-            // Of a run that is not sealed, or waits, nothing has started, so nothing is
-            // left to clean up: it ends here, whatever its submitter still wanted to add.
+            // A run that is unsealed or waits for its group has started nothing and needs no
+            // cleanup. It ends here, even if its submitter had more jobs to add.
             run.complete |= !started;
         });
         let why = if by_farm { reason } else { "the run was cancelled" };
@@ -254,7 +261,7 @@ impl State {
         let bounded = self.is_at(LEVEL_SECOND);
         let mut left = if bounded { ROWS_PER_RETIREMENT_MAX } else { usize::MAX };
         for &id in runs {
-            // Two leaders may have chosen the same ones; and what goes on is not forgotten.
+            // Skip runs that are in progress, and runs that another leader has already removed.
             let ended = self.run(id).is_some_and(Run::has_ended);
             if ended || self.is_abandoned(turn.now, id) {
                 let before = self.rows_len();
@@ -271,7 +278,7 @@ impl State {
         Ok(())
     }
 
-    /// Of a run that goes, so many rows at most.
+    /// Removes up to `max` attempt rows of a run that is being removed.
     fn forget_earlier_attempts(&mut self, id: RunId, max: usize) {
         let jobs = self.job_ids(id);
         let attempts = jobs.flat_map(|job| self.earlier_attempts(job).map(move |it| (job, it.0)));
@@ -298,7 +305,7 @@ impl State {
         }
     }
 
-    /// Lets the jobs of a run start.
+    /// Marks the run's submission as complete, which lets its jobs start.
     fn seal(&mut self, turn: &mut Turn, id: RunId) {
         self.edit_run(turn, id, |run| run.sealed = true);
         self.start_run(turn, id);
@@ -316,16 +323,16 @@ impl State {
         Ok(())
     }
 
-    /// Ends the run when nothing is left. Called for every run that an accepted proposal
-    /// wrote.
+    /// Finishes the run if it has no unfinished jobs and no plan is due. Called for every run that
+    /// an accepted proposal wrote.
     pub(crate) fn end_if_over(&mut self, turn: &mut Turn, id: RunId) {
         let Some(run) = self.run(id) else { return };
         let goes_on = run.has_ended() || !run.sealed || run.is_plan_due();
         if goes_on || run.counts.unfinished() > 0 {
             return;
         }
-        // A stalled run has not done what it was asked to, and no plan will make that
-        // good. It must not wait for ever.
+        // Fail a stalled run instead of letting it wait forever. Its workflow is incomplete, and no
+        // further plan will change that.
         let stuck = !run.complete;
         let conclusion = match run.counts {
             counts if counts.failing > 0 || stuck => Conclusion::Failure,
@@ -343,8 +350,9 @@ impl State {
         turn.steps.push_back(Step::Leave(Member::Run { run: id }));
     }
 
-    /// Tells of a change of the run, and asks for its next plan. Called once for every
-    /// run that an accepted proposal wrote, when all is written.
+    /// Emits the effects for a changed run: a change notification, and a request to plan or a
+    /// notice that the run finished. Called once for every run that an accepted proposal wrote,
+    /// after all writes.
     pub(crate) fn tell_of_run(&self, turn: &mut Turn, id: RunId) {
         let Some(run) = self.run(id) else { return };
         let before = self.runs.before(&id);
@@ -367,7 +375,7 @@ impl State {
         }
     }
 
-    /// What the request was answered with, if it came before.
+    /// The run that this request resulted in, if the request is a duplicate.
     pub(crate) fn repeated(
         &self,
         now: Timestamp,
@@ -393,11 +401,13 @@ impl State {
         run: RunId,
         projects_limit: bool,
     ) -> Result<(), Rejection> {
-        // A few each time, so that no proposal pays for all that ended in a quiet night.
+        // Remove only a few expired IDs per request, so that no single proposal pays for a large
+        // backlog.
         let oldest = self.index.requests_by_age.iter().take(REQUESTS_FORGOTTEN_MAX);
         let expired = oldest.take_while(|(at, _)| now.since_ms(*at) >= REQUEST_ID_TTL_MS);
         let expired: Vec<_> = expired.map(|(_, key)| key.clone()).collect();
-        // A refusal would keep them, and so refuse for ever who has too many of them.
+        // Skip the quota check if the table shrinks. A rejection would undo the removals, so a
+        // client at its quota would be rejected forever.
         let shrinks = expired.len() > 1 && self.is_at(LEVEL_SECOND);
         for key in expired {
             self.set_request(&key, None);
@@ -414,13 +424,14 @@ impl State {
     }
 }
 
-/// Whether the job has failed before it began.
+/// Whether the planner has already failed the job.
 fn fails(job: &NewJob) -> bool {
     job.decided.as_ref().is_some_and(|outcome| outcome.conclusion == Conclusion::Failure)
 }
 
 pub(crate) fn check_size(run: &NewRun) -> Result<(), Rejection> {
-    // As the version before counts it, which has no byte for the lack of a tenancy.
+    // Older versions encode no byte for an absent tenancy. Subtract that byte so that all versions
+    // reach the same decision.
     let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
     at_most("size in bytes of the run definition", size, RUN_DEFINITION_BYTES_MAX)
 }

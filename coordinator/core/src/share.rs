@@ -1,5 +1,7 @@
-//! What all clients share, and how much of it one may take: never more than is left. So there
-//! is room for somebody new whatever others do, and who is alone gets half of everything.
+//! Limits each client's use of the tables that all clients share.
+//!
+//! A client may never hold more entries than remain free. A new client therefore always finds free
+//! capacity, and a single client can use half of a table.
 
 use steading_model::limits::RUNS_MAX;
 use steading_model::{Principal, RunId};
@@ -10,29 +12,30 @@ use crate::level::LEVEL_SECOND;
 use crate::limits::{JOBS_MAX, REQUEST_IDS_MAX, ROWS_ADMITTED_MAX};
 use crate::state::State;
 
-/// What makes room again, for people.
+/// Advice that is shown to users when a quota is exceeded.
 const RUNS_END: &str = "cancel some runs, or try again when some have finished";
 const IDS_EXPIRE: &str = "request ids are retained for a day, so try again later";
 
 impl State {
-    /// Jobs, and what is remembered of them: what fills the memory.
+    /// The number of job, attempt and artifact rows, which dominate memory use.
     pub(crate) fn rows_len(&self) -> usize {
         self.jobs.len() + self.attempts.len() + self.aside.len() + self.artifacts.len()
     }
 
-    /// Whether the client may begin another run. Runs that go on are not asked again: they
-    /// would be left half planned.
+    /// Checks that the client's quota allows a new run. Runs in progress are not checked again,
+    /// because a rejection would leave them half planned.
     ///
     /// # Errors
     ///
-    /// [`Rejection::NoRoom`], which says what is full.
+    /// Returns [`Rejection::NoRoom`], which identifies the exhausted quota.
     pub fn check_room_for_run(&self, client: &Principal) -> Result<(), Rejection> {
         let share = self.share(client);
         check("runs", (share.runs, self.runs.len(), RUNS_MAX), RUNS_END)?;
         if !self.is_at(LEVEL_SECOND) {
             return Ok(());
         }
-        // Those of ended runs give way, if somebody gets round to it.
+        // Rows of finished runs normally do not count, because retention removes them. They count
+        // if retention has fallen behind.
         let there = match self.rows_len() {
             all if all < ROWS_ADMITTED_MAX => self.index.shared.rows,
             all => all,
@@ -40,7 +43,7 @@ impl State {
         check("jobs and artifacts", (share.rows, there, ROWS_ADMITTED_MAX), RUNS_END)
     }
 
-    /// Whether so many more jobs fit in at all, whosever they are.
+    /// Checks that `more` jobs fit within the farm-wide limit, regardless of the client's quota.
     pub(crate) fn check_room_for_jobs(&self, run: RunId, more: usize) -> Result<(), Rejection> {
         let there = self.jobs.len();
         if there + more <= JOBS_MAX {
@@ -51,9 +54,10 @@ impl State {
         Err(no_room("jobs", (yours, there, JOBS_MAX), RUNS_END))
     }
 
-    /// Whether one more request of the client can be remembered.
+    /// Checks that the client's quota allows one more remembered request ID.
     pub(crate) fn check_room_for_request(&self, client: &Principal) -> Result<(), Rejection> {
-        // Events are of all projects, and each project has a bound of its own.
+        // The event principal acts for all projects, each of which has its own limit, so its usage
+        // counts as a fixed amount.
         let yours = if *client == Principal::event() {
             REQUEST_IDS_MAX / 10
         } else {

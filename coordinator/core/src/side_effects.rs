@@ -2,10 +2,10 @@
 //!
 //! An agent records that a job's side effects begin before it starts the first step that has a
 //! credential. An attempt that is lost before that record is retried automatically. An attempt that
-//! is lost after it fails the job, because nobody knows how far the step got.
+//! is lost after it fails the job, because the step's progress is unknown.
 //!
 //! Deployment jobs and jobs from runner bridges follow their own, stricter rules
-//! (`State::may_deploy_again` and `State::may_begin_again`).
+//! (`State::may_deploy_again` and `State::may_restart_runner_job`).
 
 use steading_model::{JobId, Trust};
 

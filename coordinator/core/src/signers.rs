@@ -1,4 +1,4 @@
-//! Rows of who signs identity tokens: the farm's own keys, and the issuers of other systems.
+//! Row types for OpenID Connect: the farm's signing keys and external issuers.
 
 use std::collections::BTreeMap;
 
@@ -8,51 +8,53 @@ use steading_model::{Principal, Timestamp};
 /// An RSA public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublicKey {
-    /// What tokens call it: `kid`.
+    /// The key ID, which tokens carry as `kid`.
     pub id: String,
-    /// Big-endian, without zeros in front.
+    /// Big-endian, without leading zeros.
     pub modulus: Vec<u8>,
     pub exponent: Vec<u8>,
 }
 
 record! { PublicKey { id, modulus, exponent } }
 
-/// A key of the farm's own.
+/// A key with which the farm signs job identity tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SigningKey {
     pub public: PublicKey,
-    /// The private half, as the coordinators sealed it.
+    /// The private key, encrypted by the coordinators.
     pub sealed: Vec<u8>,
-    /// It signs from then on, until the next one does.
+    /// When the key becomes active. It stays active until the next key's `from`.
     pub from: Timestamp,
 }
 
 record! { SigningKey { public, sealed, from } }
 
-/// Why a key is added.
+/// The reason for adding a signing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rotation {
-    /// There is none. It signs at once; where another one came first, nothing changes.
+    /// The farm has no key yet, so the new key is active immediately. Ignored if a key already
+    /// exists.
     First,
-    /// It signs in a day; where another one waits for that, nothing changes.
+    /// A routine rotation: the new key becomes active after a day. Ignored if another key is
+    /// already pending.
     Planned,
-    /// It signs at once, and all others go: one of them may be known to strangers.
+    /// A key may be compromised. The new key is active immediately, and all other keys are removed.
     Now,
 }
 
 variants! { Rotation { 0 = First, 1 = Planned, 2 = Now } }
 
-/// Which tokens of another system stand for a client.
+/// An external OIDC issuer whose tokens authenticate a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issuer {
-    /// What they have as `iss`, and among `aud`.
+    /// The required `iss` claim. A token's `aud` claim must contain `audience`.
     pub url: String,
     pub audience: String,
-    /// What else they must say, exactly.
+    /// Additional claims that a token must match exactly.
     pub claims: BTreeMap<String, String>,
-    /// One of them signed it.
+    /// A token must be signed with one of these keys.
     pub keys: Vec<PublicKey>,
-    /// The name that its holder gets, and for how many milliseconds.
+    /// The client name that a token's bearer gets, for `ttl_ms` milliseconds.
     pub client: String,
     pub ttl_ms: u64,
     pub by: Principal,

@@ -35,19 +35,19 @@ use crate::signers::{Issuer, SigningKey};
 use crate::table::{Row, Table, Write};
 use crate::tenancy::{Grant, GrantKey, Project, Quarantine, Value, ValueKey};
 
-/// Makes of the list of tables [`State`], and all that is done to each table alike.
+/// Generates [`State`] from a list of tables, together with the methods that process every table.
 macro_rules! tables {
     ($($number:literal $name:ident: $key:ty => $row:ty,)*) => {
         /// The replicated state of the farm.
         ///
-        /// A clone is cheap, whatever the size: it shares everything until one of the two
-        /// is written to. Reads of a clone go on while the original is applied to.
+        /// Cloning is cheap at any size, because clones share their data until one of them is
+        /// modified. Readers can use a clone while proposals are applied to the original.
         #[derive(Clone, Debug, Default, PartialEq)]
         pub struct State {
             pub(crate) meta: Meta,
             $(pub(crate) $name: Table<$row>,)*
             pub(crate) index: Index,
-            /// What was written since the image was last told.
+            /// The writes that have not been saved to the on-disk image yet.
             pub(crate) unsaved: Unsaved,
         }
 
@@ -61,7 +61,7 @@ macro_rules! tables {
                 $(self.$name.commit(writes);)*
             }
 
-            /// Puts back what is left in the journals, and tells no index.
+            /// Undoes the writes that remain in the tables' journals, without updating any index.
             fn undo_unindexed(&mut self) {
                 $(self.$name.undo();)*
             }
@@ -71,7 +71,7 @@ macro_rules! tables {
                 [$(Box::new(self.$name.encoded()) as Box<dyn Iterator<Item = _> + Send>),*].into_iter().flatten()
             }
 
-            /// Takes a row from the image; none where no table has this number.
+            /// Loads one row from an image. Returns `None` if no table has this number.
             pub(crate) fn load_row(
                 &mut self,
                 table: u8,
@@ -87,8 +87,9 @@ macro_rules! tables {
     };
 }
 
-// Numbers are for ever, and so is the order: the hash chain takes writes in it. A new table goes
-// last. One that has an index is also named in `undo` and in `build_index`.
+// The table numbers are permanent. So is their order, because the hash chain includes writes in
+// this order. Add a new table at the end. A table with an index must also be handled in `undo` and
+// `build_index`.
 tables! {
     1 runs: RunId => Run,
     2 jobs: JobId => Job,
@@ -100,19 +101,19 @@ tables! {
     8 artifacts: (RunId, String) => Artifact,
     9 replicas: u64 => Replica,
     13 groups: GroupKey => Group,
-    // By job and number of the attempt.
+    // Keyed by job and attempt number.
     14 attempts: (JobId, u64) => EndedAttempt,
     15 stale: JobId => StaleResults,
     10 authorities: String => Authority,
     11 tokens: String => Token,
     12 denied: String => Denial,
     20 members: String => Enrolled,
-    // By month, project and pool.
+    // Keyed by month, project and pool.
     21 usage: (String, String, String) => Usage,
     22 projects: ProjectName => Project,
     23 grants: GrantKey => Grant,
     24 values: ValueKey => Value,
-    // By the name of the agent.
+    // Keyed by agent name.
     25 quarantines: String => Quarantine,
     26 keys: String => SigningKey,
     27 issuers: String => Issuer,
@@ -120,7 +121,7 @@ tables! {
     29 hires: RunId => Hire,
     30 accounts: String => Account,
     31 repositories: String => Repository,
-    // By repository and ref, and by repository and path.
+    // `heads` is keyed by repository and ref, and `workflows` by repository and path.
     32 heads: (String, String) => Head,
     33 workflows: (String, String) => Workflow,
     34 events: EventKey => Event,
@@ -138,17 +139,17 @@ tables! {
     46 targets: TargetKey => Target,
     47 release_keys: u64 => ReleaseKey,
     48 records: u64 => Record,
-    // By hour and person.
+    // Keyed by hour and user.
     49 refusals: (u64, String) => Refusals,
     50 aside: AsideKey => SetAside,
     51 deletions: RunId => Deletion,
 }
 
-/// Encoded writes by proposal, oldest first. No part of what the state *is*.
+/// Encoded writes, batched per proposal, oldest first. They are ignored when states are compared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unsaved {
     pub(crate) batches: Vector<Arc<Vec<Write>>>,
-    /// Proposals applied when the image was last told.
+    /// The value of `Meta::applied` at the last call of `State::take_writes`.
     pub(crate) since: u64,
 }
 
@@ -158,29 +159,29 @@ impl PartialEq for Unsaved {
     }
 }
 
-/// Counters and the hash chain: the one row that every proposal changes.
+/// The counters and the hash chain. Every proposal changes this row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
-    /// Proposals applied, refused ones counted.
+    /// The number of applied proposals, including rejected proposals.
     pub(crate) applied: u64,
-    /// Proposals accepted.
+    /// The number of accepted proposals.
     pub(crate) version: u64,
     pub(crate) now: Timestamp,
     pub(crate) chain: [u8; 32],
     pub(crate) counters: Counters,
-    /// The feature level; 0 for the first.
+    /// The cluster's feature level. 0 means level 1.
     pub(crate) level: u32,
-    /// As in [`State::chain_from`].
+    /// See [`State::chain_from`].
     pub(crate) chain_from: u64,
-    /// As in [`State::pending_upgrade`]. None, too, where an earlier version wrote this.
+    /// See [`State::pending_upgrade`]. Also `None` if an older version wrote this row.
     pub(crate) upgraded: Option<Timestamp>,
-    /// As in [`State::is_held`].
+    /// See [`State::is_paused`].
     pub(crate) held: bool,
 }
 
 record! { Meta { applied, version, now, chain, counters, level, chain_from, upgraded, held } }
 
-/// The last id of each kind. A rejected proposal uses none up.
+/// The last ID issued of each kind. A rejected proposal consumes no IDs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counters {
     pub(crate) run: RunId,
@@ -193,29 +194,29 @@ pub(crate) struct Counters {
 
 record! { Counters { run, job, agent, epoch, replica, project } }
 
-/// One proposal being applied.
+/// The working state for applying one proposal.
 #[derive(Debug)]
 pub(crate) struct Turn {
     pub(crate) now: Timestamp,
-    /// What rows that are written now carry.
+    /// The state version that is stamped on the rows that this proposal writes.
     pub(crate) version: u64,
     pub(crate) effects: Vec<Effect>,
-    /// Something can be placed that could not be before.
+    /// Whether a queued job may have become placeable.
     pub(crate) dispatch: bool,
-    /// Concurrency groups to join and to leave, done when all else is.
+    /// Concurrency group joins and departures, which are processed at the end of the proposal.
     pub(crate) steps: VecDeque<Step>,
-    /// Projects whose requests to deploy are looked at then.
+    /// Projects whose deployment requests are reviewed at the end of the proposal.
     pub(crate) review: BTreeSet<ProjectId>,
 }
 
-/// What is left to do at the end of a proposal.
+/// A deferred change to the membership of a concurrency group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
     Join(Member),
     Leave(Member),
 }
 
-/// What an artifact holds.
+/// The contents of an artifact.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tree {
     pub(crate) root: Digest,
@@ -223,7 +224,7 @@ pub(crate) struct Tree {
     pub(crate) bytes: u64,
 }
 
-/// Who gives back, and why.
+/// The agent that hands back leases, and the details of its shutdown.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HandedBack {
     pub(crate) agent: AgentId,
@@ -233,15 +234,15 @@ pub(crate) struct HandedBack {
 }
 
 impl State {
-    /// Applies one proposal: the same answer on every replica, and on a rejection no
-    /// change but of the count of proposals, the time and the hash chain.
+    /// Applies one proposal, with the same result on every replica. A rejected proposal changes
+    /// only the count of applied proposals, the time and the hash chain.
     ///
-    /// `now` is the leader's, from the log entry; an earlier one than the last is
-    /// taken for the last.
+    /// `now` is the leader's timestamp from the log entry. The state's time never goes backwards,
+    /// so an earlier timestamp is clamped.
     ///
     /// # Errors
     ///
-    /// Returns the [`Rejection`]. The proposer is at fault, or was overtaken.
+    /// Returns a [`Rejection`] if the proposal is invalid or was based on an outdated state.
     pub fn apply(&mut self, now: Timestamp, proposal: Proposal) -> Result<Vec<Effect>, Rejection> {
         let bytes = proposal.to_bytes();
         let counters = self.meta.counters;
@@ -416,7 +417,8 @@ impl State {
         }
     }
 
-    /// What follows from the writes of an accepted proposal, whatever it was.
+    /// Processes the consequences of an accepted proposal until none remain: concurrency groups,
+    /// deployment requests, locks and finished runs.
     fn settle(&mut self, turn: &mut Turn) {
         loop {
             self.settle_groups(turn);
@@ -442,9 +444,9 @@ impl State {
         }
     }
 
-    /// Puts back what the proposal wrote, the indices with it.
+    /// Undoes the proposal's writes, including their index updates.
     fn undo(&mut self) {
-        // Jobs before runs: where a job stands in the queue depends on its run.
+        // Undo jobs before runs, because a job's queue entry depends on its run.
         for (id, row) in self.jobs.take_journal() {
             let new = self.jobs.restore(&id, row.clone());
             let run = row.as_ref().or(new.as_ref()).and_then(|job| self.runs.get(&job.run));
@@ -483,8 +485,8 @@ impl State {
 }
 
 impl Meta {
-    /// The hash of everything so far. Replicas that applied the same proposals
-    /// have the same one, or something is broken in one of them.
+    /// Extends the hash chain with one proposal. Replicas that applied the same proposals get the
+    /// same hash, unless one of them has diverged.
     fn next_chain(&self, proposal: &[u8], accepted: bool, writes: &[Write]) -> [u8; 32] {
         let mut bytes = Vec::with_capacity(256 + 2 * proposal.len());
         bytes.extend_from_slice(&self.chain);

@@ -1,9 +1,9 @@
-//! Rows by key, in persistent maps: a clone shares everything, and what is
-//! written to one of two clones is copied on the way.
+//! Tables of rows, stored in persistent maps. Clones share their data, and a write copies only the
+//! affected nodes.
 //!
-//! Every write goes through [`Table`], which remembers what stood there before
-//! the proposal. That journal is the proposal's write-set: it is undone on a
-//! rejection, and encoded for the hash chain and the image on success.
+//! Every write goes through [`Table`], which journals the row's value from before the proposal. The
+//! journal is the proposal's write set. It is undone on a rejection, and encoded for the hash chain
+//! and the on-disk image on success.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use steading_model::{AgentId, Digest, JobId, Principal, ProjectId, ProjectName, 
 
 use crate::tenancy::ValueKind;
 
-/// One write: the encoded key, and the encoded row or its deletion.
+/// One write: the encoded key, and the encoded row or `None` for a deletion.
 pub type Write = (Vec<u8>, Option<Vec<u8>>);
 
-/// A key of a table. Its bytes are fixed-length where that is possible and
-/// big-endian, so that the image keeps ids in order.
+/// A table key. Numeric keys are encoded as fixed-length big-endian bytes, so that the image keeps
+/// IDs in order.
 pub(crate) trait Key: Ord + Clone {
     fn encode_key(&self, out: &mut Vec<u8>);
     fn decode_key(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
@@ -27,7 +27,8 @@ pub(crate) trait Key: Ord + Clone {
 pub(crate) trait Row: Encode + Decode + Clone {
     type Key: Key;
 
-    /// First byte of every key of the table in the image. Never reused.
+    /// The table's number, which is the first byte of each of its keys in the image. Numbers are
+    /// never reused.
     const TABLE: u8;
 }
 
@@ -38,11 +39,12 @@ pub(crate) fn image_key<R: Row>(key: &R::Key) -> Vec<u8> {
     bytes
 }
 
-/// Rows by key, and what they were before the current proposal.
+/// A map of rows, with a journal of their values from before the current proposal.
 #[derive(Clone, Debug)]
 pub(crate) struct Table<R: Row> {
     rows: OrdMap<R::Key, Arc<R>>,
-    /// In the order of keys. A proposal writes a bounded few, and a tree for each table is a tenth of this crate's code.
+    /// Sorted by key. A vector suffices because a proposal writes few rows, and a tree per table
+    /// would add about 10% to this crate's compiled code.
     journal: Vec<(R::Key, Option<Arc<R>>)>,
 }
 
@@ -78,7 +80,7 @@ impl<R: Row> Table<R> {
         self.rows.range(range)
     }
 
-    /// Writes a row (or none), and returns what stood there.
+    /// Writes a row, or deletes it if `row` is `None`. Returns the previous row.
     pub(crate) fn set(&mut self, key: &R::Key, row: Option<Arc<R>>) -> Option<Arc<R>> {
         let old = self.restore(key, row);
         if let Err(at) = self.in_journal(key) {
@@ -87,19 +89,19 @@ impl<R: Row> Table<R> {
         old
     }
 
-    /// [`Table::set`] for a row that is not shared yet.
+    /// Like [`Table::set`], for a row that is not in an `Arc` yet.
     pub(crate) fn put(&mut self, key: &R::Key, row: R) -> Option<Arc<R>> {
         self.set(key, Some(Arc::new(row)))
     }
 
-    /// [`Table::set`] to none, for each of these keys.
+    /// Deletes the rows with these keys, through [`Table::set`].
     pub(crate) fn remove_all(&mut self, keys: Vec<R::Key>) {
         for key in keys {
             self.set(&key, None);
         }
     }
 
-    /// Like [`Table::set`], without joining the write-set: for undoing and loading.
+    /// Like [`Table::set`], but bypasses the journal. Used to undo and load rows.
     pub(crate) fn restore(&mut self, key: &R::Key, row: Option<Arc<R>>) -> Option<Arc<R>> {
         match row {
             Some(row) => self.rows.insert(key.clone(), row),
@@ -124,19 +126,19 @@ impl<R: Row> Table<R> {
         self.journal.iter().map(|(key, _)| key)
     }
 
-    /// Ends the write-set: what each written key was before.
+    /// Empties the journal, and returns each written key with its previous row.
     pub(crate) fn take_journal(&mut self) -> Vec<(R::Key, Option<Arc<R>>)> {
         std::mem::take(&mut self.journal)
     }
 
-    /// Ends the write-set and puts back what was there before.
+    /// Restores the previous rows and empties the journal.
     pub(crate) fn undo(&mut self) {
         for (key, row) in self.take_journal() {
             self.restore(&key, row);
         }
     }
 
-    /// Ends the write-set and appends it, encoded.
+    /// Appends the journaled writes to `writes` in encoded form, and empties the journal.
     pub(crate) fn commit(&mut self, writes: &mut Vec<Write>) {
         for (key, _) in self.take_journal() {
             writes.push((image_key::<R>(&key), self.rows.get(&key).map(|row| row.to_bytes())));
@@ -148,7 +150,7 @@ impl<R: Row> Table<R> {
         self.rows.iter().map(|(key, row)| (image_key::<R>(key), row.to_bytes()))
     }
 
-    /// Takes a row from the image. `key` is what follows the table's byte.
+    /// Loads one row from an image. `key` excludes the leading table number.
     pub(crate) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), DecodeError> {
         let mut reader = Reader::new(key);
         let key = R::Key::decode_key(&mut reader)?;

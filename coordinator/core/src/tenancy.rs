@@ -13,25 +13,28 @@ use steading_model::codec::{record, variants};
 use steading_model::limits::QUEUED_JOBS_DEFAULT;
 use steading_model::{Principal, ProjectId, ProjectName, Right, Timestamp, Trust};
 
-/// The unit of tenancy.
+/// A team's area of the farm, with its own runs, cache, secrets and limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Project {
-    /// What its blobs and scopes are named by, for a name can be taken again.
+    /// Identifies the project's blobs and cache scopes. Unlike the name, the ID is never reused.
     pub id: ProjectId,
     pub name: ProjectName,
-    /// `OWNER/NAME` in lower case. Each belongs to one project.
+    /// The project's repositories, as `OWNER/NAME` in lower case. A repository belongs to only one
+    /// project.
     pub repositories: Vec<String>,
-    /// Full refs, in which `*` stands for anything.
+    /// Patterns for the full refs that are trusted, where `*` matches anything.
     pub trusted_refs: Vec<String>,
-    /// Foreign runs are refused.
+    /// Whether untrusted runs are rejected.
     pub forks_off: bool,
     pub limits: Limits,
     pub created: Timestamp,
-    /// Somebody set something of it: it does not give way to new ones.
+    /// Whether a user has changed any setting. A configured project is never evicted to make space
+    /// for a new project.
     pub configured: bool,
-    /// Nobody has a right in it any more. The row goes with its last run.
+    /// Whether the project is being removed. Its grants are gone, and its row is deleted with its
+    /// last run.
     pub removed: bool,
-    /// Own runs write nothing that trusted runs read.
+    /// If true, regular runs write no cache entries that trusted runs read.
     pub own_apart: bool,
 }
 
@@ -40,13 +43,13 @@ record! { Project {
 } }
 
 impl Project {
-    /// How proposals name it.
+    /// The key by which proposals refer to the project.
     pub fn key(&self) -> ProjectKey {
         ProjectKey { id: self.id, name: self.name.clone() }
     }
 }
 
-/// Names a project, and not the next one of its name.
+/// Identifies a project. The ID distinguishes it from a later project with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProjectKey {
     pub id: ProjectId,
@@ -55,30 +58,30 @@ pub struct ProjectKey {
 
 record! { ProjectKey { id, name } }
 
-/// How much of the farm a project may have. 0: none was set.
+/// A project's resource limits. A value of 0 means that the limit is not set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Jobs that hold a lease at once. Those of foreign runs count apart, here and below: a stranger
-    /// shuts out nobody but strangers.
+    /// Maximum number of leased jobs. Here and in `queued`, jobs of untrusted runs are counted
+    /// separately, so that they can crowd out only other untrusted jobs.
     pub slots: u32,
-    /// Jobs that wait, beyond which no run is admitted.
+    /// No new run is admitted while this many jobs are queued.
     pub queued: u32,
-    /// Request ids that are remembered, each for a day.
+    /// Maximum number of remembered request IDs. Each ID is remembered for a day.
     pub requests: u32,
-    /// Runs that are kept after their end.
+    /// Maximum number of finished runs to retain.
     pub kept: u32,
 }
 
 record! { Limits { slots, queued, requests, kept } }
 
 impl Limits {
-    /// The limit of queued jobs that is in force.
+    /// The effective limit on queued jobs.
     pub const fn queued_max(&self) -> u32 {
         if self.queued == 0 { QUEUED_JOBS_DEFAULT } else { self.queued }
     }
 }
 
-/// What is to be otherwise in a project; the rest stays.
+/// Changes to a project's settings. A field that is `None` keeps its current value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectChange {
     pub repositories: Option<Vec<String>>,
@@ -95,26 +98,26 @@ record! { ProjectChange {
     repositories, trusted_refs, forks_off, slots, queued, requests, kept, own_apart,
 } }
 
-/// Stands for every name, and for every project.
+/// The wildcard for all clients or all projects in a grant.
 pub const ANY: &str = "*";
 
-/// The project of a run that names none.
+/// The project of a run that does not specify a project.
 pub const PROJECT_DEFAULT: &str = "default";
 
-/// Names a grant: principal and project, of which each may be [`ANY`].
+/// Identifies a grant by principal and project. Either may be [`ANY`].
 pub type GrantKey = (String, String);
 
-/// What somebody may do in a project.
+/// A client's permissions in a project.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rights {
     pub right: Right,
-    /// Their word on a run's ref and commit counts.
+    /// Whether the client may submit verified runs, whose ref and commit the farm relies on.
     pub vouch: bool,
 }
 
 record! { Rights { right, vouch } }
 
-/// Rights that somebody gave.
+/// Permissions, with a record of who granted them and when.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
     pub rights: Rights,
@@ -124,7 +127,7 @@ pub struct Grant {
 
 record! { Grant { rights, by, at } }
 
-/// Which context of a workflow a value is in.
+/// Whether a value belongs to a workflow's `secrets` or `vars` context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ValueKind {
     Secret,
@@ -133,15 +136,15 @@ pub enum ValueKind {
 
 variants! { ValueKind { 0 = Secret, 1 = Variable } }
 
-/// Names a secret or variable. The name is in upper case.
+/// Identifies a secret or variable. The name is in upper case.
 pub(crate) type ValueKey = (ProjectId, ValueKind, String);
 
-/// A secret or variable as it is set.
+/// The content and options of a secret or variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewValue {
-    /// A variable's text; of a secret what the coordinators sealed.
+    /// A variable's text, or a secret as encrypted by the coordinators.
     pub bytes: Vec<u8>,
-    /// For trusted runs alone.
+    /// Whether only trusted runs receive the value.
     pub trusted_only: bool,
     /// Whether a step that is given this secret is safe to repeat.
     pub repeatable: bool,
@@ -159,7 +162,7 @@ pub struct Value {
 
 record! { Value { definition, by, at } }
 
-/// What an agent wrote into the cache from a time on is not believed, in any project.
+/// Marks the cache entries that an agent wrote from `since` onwards as invalid, in all projects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantine {
     pub since: Timestamp,
@@ -169,34 +172,38 @@ pub struct Quarantine {
 
 record! { Quarantine { since, by, at } }
 
-/// Whose a run is, and how far it is believed. Decided once, when it is admitted.
+/// A run's project and trust level. Decided once, at admission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tenancy {
     pub project: ProjectId,
     pub trust: Trust,
-    /// Its ref and commit are as somebody says whose word counts.
+    /// Whether the run is verified: a forge or a client with the `vouch` permission supplied its
+    /// ref and commit.
     pub vouched: bool,
-    /// Stands for its ref, or its pull request, in the names of scopes: hexadecimal digits.
+    /// A hexadecimal hash of the run's ref or pull request, for use in scope names.
     pub branch: String,
 }
 
 record! { Tenancy { project, trust, vouched, branch } }
 
 impl Tenancy {
-    /// `git_ref`: what runs have in common that share a scope.
+    /// Runs with the same `git_ref`, trust level and verification status share a cache scope.
     pub fn new(project: ProjectId, trust: Trust, vouched: bool, git_ref: &str) -> Self {
-        // Who merely says a ref leaves nothing for the runs of which that is known.
+        // Hash `vouched` too, so that an unverified run cannot write cache entries that verified
+        // runs of the same ref read.
         let branch =
             blake3::hash(format!("{vouched} {git_ref}").as_bytes()).to_hex()[..32].to_owned();
         Self { project, trust, vouched, branch }
     }
 
-    /// What every run of the project reads: `@7`. No name of a project begins like it.
+    /// The cache scope that every run of the project reads, such as `@7`. No project name starts
+    /// with `@`.
     pub fn trusted_scope(&self) -> ProjectName {
         ProjectName::scope(self.project, None)
     }
 
-    /// What the run writes to: `@7` if it is trusted, else `@7/own-BRANCH` or `@7/foreign-BRANCH`.
+    /// The cache scope that the run writes to: `@7` for a trusted run, and otherwise
+    /// `@7/own-BRANCH` or `@7/foreign-BRANCH`.
     pub fn scope(&self) -> ProjectName {
         let below = (self.trust != Trust::Trusted).then_some((self.trust, self.branch.as_str()));
         ProjectName::scope(self.project, below)

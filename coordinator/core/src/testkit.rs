@@ -1,18 +1,20 @@
-//! Stories about the core: one proposal a line, with what should come of it.
+//! A small language for scenario tests of the state machine. Each line has a time, a proposal or
+//! query, and the expected result.
 //!
 //! ```text
 //! 0s   agent A1 slots=2                     -> agent-1 incarnation-1
 //! 0s   admit R1 build(needed) test/0(fast)  -> run-1, dispatch
 //! 1s   assign job-1 agent-1                 -> offer L1 agent-1 job-1#1, dispatch
 //! 9s   complete L1 success                  -> plan run-1 r0, dispatch
-//! 9s   complete L1 success                  -> ! lease is not held under this epoch
+//! 9s   complete L1 success                  -> ! the agent no longer holds the job's lease
 //! 9s   show job-1                           -> success
 //! ```
 //!
-//! `L1` is the lease of epoch 1. A line without `->` must be accepted, whatever its
-//! effects. `RunChanged` is left out. Every line is checked for what must always
-//! hold besides: invariants, an equal follower, rejections without a trace, and an
-//! image that keeps up.
+//! `L1` is the lease with epoch 1, and `!` marks a rejection. A line without `->` must be accepted,
+//! with any effects. `RunChanged` effects are omitted.
+//!
+//! After every proposal, `Stage` also checks that the invariants hold, that a follower reaches the
+//! same state, that a rejection changed no row, and that the on-disk image matches the state.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,23 +41,24 @@ mod scheduling;
 
 use options::Options;
 
-/// Plays a story, and panics at the first line that goes otherwise.
+/// Runs a scenario on an empty farm.
 ///
 /// # Panics
 ///
-/// With the line, what it should have done and what it did.
+/// Panics at the first line with an unexpected result, showing the expected and actual results.
 pub fn check(story: &str) {
     Stage::default().tell(story);
 }
 
-/// A state with a follower and an image, which must keep up with it.
+/// A state under test, with a follower replica and an on-disk image that are checked against it
+/// after every proposal.
 #[derive(Debug)]
 pub struct Stage {
     pub state: State,
     follower: State,
     image: BTreeMap<Vec<u8>, Vec<u8>>,
     leases: BTreeMap<u64, Lease>,
-    /// What one pass of the placement told the next.
+    /// The placement state that is carried between `show place` lines.
     memory: RefCell<Memory>,
 }
 
@@ -66,7 +69,7 @@ impl Default for Stage {
 }
 
 impl Stage {
-    /// An empty farm whose replicas all know this feature level.
+    /// Creates an empty farm at this feature level.
     pub fn at_level(level: u32) -> Self {
         let mut state = State::default();
         state.meta.level = level;
@@ -80,11 +83,11 @@ impl Stage {
         }
     }
 
-    /// Plays a story on top of what was played before.
+    /// Runs scenario lines against the current state.
     ///
     /// # Panics
     ///
-    /// As [`check`].
+    /// Panics like [`check`].
     pub fn tell(&mut self, story: &str) {
         for line in story.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (action, expected) = match line.split_once("->") {
@@ -101,15 +104,15 @@ impl Stage {
         }
     }
 
-    /// Applies a proposal and checks what must hold after any.
+    /// Applies a proposal, then checks the invariants, the follower and the image.
     ///
     /// # Errors
     ///
-    /// What `apply` answered.
+    /// Returns the rejection from [`State::apply`].
     ///
     /// # Panics
     ///
-    /// Where something does not hold.
+    /// Panics if a check fails.
     pub fn apply(&mut self, now: Timestamp, proposal: Proposal) -> Result<Vec<Effect>, Rejection> {
         assert_eq!(Proposal::from_bytes(&proposal.to_bytes()).as_ref(), Ok(&proposal));
         let before = self.state.clone();
@@ -140,7 +143,7 @@ impl Stage {
         outcome
     }
 
-    /// What a line without its time proposes.
+    /// Parses a scenario line, without its leading time, into a proposal.
     pub fn proposal_of(&self, line: &str) -> Proposal {
         let words: Vec<&str> = line.split_whitespace().collect();
         self.proposal(words[0], &words[1..])
@@ -360,7 +363,7 @@ impl Stage {
     }
 }
 
-/// Words that are no job's key.
+/// Words on a scenario line that are flags and not job keys.
 const FLAGS: &[&str] = &["open", "more", "seal", "started", "cancels", "queues"];
 
 fn jobs(options: &Options<'_>) -> Vec<NewJob> {
@@ -368,8 +371,11 @@ fn jobs(options: &Options<'_>) -> Vec<NewJob> {
     words.map(|word| job(word)).collect()
 }
 
-/// `KEY/LEG(flag,flag=value)`: needed, fast, max=N, coe, cpu=N, mem=N, on=LABEL+LABEL,
-/// skipped, failed, prio=N, spot=never, due=MS, retry=N, group=NAME, cancels, queues, always, returning. A colon in the key is a slash.
+/// Parses a job written as `KEY/LEG(flag,flag=value)`. A colon in the key stands for a slash.
+///
+/// The flags include `needed`, `fast`, `max=N`, `coe`, `cpu=N`, `mem=N`, `on=LABEL+LABEL`,
+/// `skipped`, `failed`, `prio=N`, `spot=never`, `due=MS`, `retry=N`, `group=NAME`, `cancels`,
+/// `queues`, `always` and `returning`.
 pub fn job(word: &str) -> NewJob {
     let (head, flags) = word.split_once('(').unwrap_or((word, ""));
     let (key, leg) = head.split_once('/').unwrap_or((head, "0"));
@@ -429,7 +435,7 @@ fn new_run(options: &Options<'_>) -> NewRun {
 fn request(request: &str, options: &Options<'_>) -> Request {
     Request {
         project: name(options.text("project", "p")),
-        // Who says whose a run is needs a right, or to be an admin.
+        // A run with a trust level needs a grant or an admin, so its submitter defaults to `local`.
         principal: name(
             options.text("by", if options.named.contains_key("trust") { "local" } else { "me" }),
         ),
@@ -438,7 +444,7 @@ fn request(request: &str, options: &Options<'_>) -> Request {
     }
 }
 
-/// The outcome of an attempt.
+/// Builds an attempt's outcome from the names of its conclusion and failure class.
 pub fn outcome(conclusion: &str, failure: Option<&str>) -> Outcome {
     Outcome {
         conclusion: conclusion.parse().expect("a conclusion"),
@@ -449,7 +455,7 @@ pub fn outcome(conclusion: &str, failure: Option<&str>) -> Outcome {
     }
 }
 
-/// A digest that stands for a word.
+/// The digest of a word, for use as a placeholder.
 pub fn digest(word: &str) -> Digest {
     Digest { hash: *blake3::hash(word.as_bytes()).as_bytes(), size: word.len() as u64 }
 }
@@ -482,7 +488,7 @@ fn squeeze(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// `250ms`, `9s`, `25h`.
+/// Parses a duration such as `250ms`, `9s` or `25h`.
 fn duration_ms(word: &str) -> u64 {
     let units = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
     let found = units.iter().find_map(|(unit, ms)| {

@@ -3,8 +3,7 @@
 //!
 //! The state counts time and never money. Prices are part of each coordinator's configuration and
 //! can differ between coordinators, but the state machine (`apply`) must give the same result on
-//! every coordinator. The leader therefore checks a project's monthly cap before it proposes a run
-//! (`coordinator/src/prices.rs`).
+//! every coordinator. The leader therefore checks a project's monthly cap before it proposes a run.
 //!
 //! Idle time is the slot time that connected agents provided minus the slot time that job attempts
 //! used.
@@ -20,34 +19,38 @@ use crate::limits::{USAGE_PER_MONTH_MAX, at_most};
 use crate::rows::Usage;
 use crate::state::{State, Turn};
 
-/// Stands for all projects and pools that came when their month had too many rows. No project is called so.
+/// The project and pool name of the overflow row, which collects new entries once a month has too
+/// many rows. It is not a valid project name.
 const OTHERS: &str = "*";
 
-/// Stands where a project would, for the slots that were there, held or not.
+/// The project name of the rows that count available slot time, whether used or not.
 const OFFERED: &str = "";
 
-/// So many months are kept at least, the current one counted. Then the oldest rows give way.
+/// The minimum number of months that are retained, including the current month. When the table is
+/// full, the oldest rows are removed.
 const MONTHS_MIN: usize = 13;
 
-/// One row of a month.
+/// The slot time of one project and pool in one month.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotTime<'a> {
-    /// Whose attempts held the slots. None: they were there, held or not.
+    /// The project whose attempts used the slots. `None` for the pool's total available slot time.
     pub project: Option<&'a str>,
     pub pool: &'a str,
     /// Milliseconds, summed over slots.
     pub slot_ms: u64,
 }
 
-/// `2026-11`, UTC.
+/// Formats the UTC month of a timestamp, such as `2026-11`.
 pub fn month_of(time: Timestamp) -> String {
     let date = time.date();
     date.rsplit_once('-').map_or("", |(month, _)| month).to_owned()
 }
 
 impl State {
-    /// The rows of a month, as [`month_of`] names it, by project and pool. An attempt counts from its
-    /// assignment on, however it ends, and as a whole in the month in which it does.
+    /// The usage of a month (as formatted by [`month_of`]), sorted by project and pool.
+    ///
+    /// An attempt counts from its assignment, whatever its outcome. All its time is attributed to
+    /// the month in which it ends.
     pub fn usage<'a>(&'a self, month: &'a str) -> impl Iterator<Item = SlotTime<'a>> {
         let rows = self.usage.range((month.to_owned(), String::new(), String::new())..);
         rows.take_while(move |((of, ..), _)| of == month).map(|((_, project, pool), row)| {
@@ -59,11 +62,11 @@ impl State {
         })
     }
 
-    /// Counts the attempt of a job whose lease ends now.
+    /// Records the slot time of the job's current attempt, whose lease is ending.
     pub(crate) fn count_attempt(&mut self, turn: &Turn, job: JobId) {
         let Some(job) = self.job(job) else { return };
         let agent = job.agent.and_then(|agent| self.agent(agent));
-        // An earlier version would not know the table.
+        // Versions below feature level 2 do not have the usage table.
         if let (Some(run), Some(agent), true) = (self.run(job.run), agent, self.is_at(LEVEL_SECOND))
         {
             let (project, pool) =
@@ -96,7 +99,7 @@ impl State {
 
     fn add_usage(&mut self, turn: &Turn, project: String, pool: String, slot_ms: u64) {
         let mut key = (month_of(turn.now), project, pool);
-        // Two rows are left for these.
+        // Reserve two rows per month for the overflow entries.
         if self.usage.get(&key).is_none() && self.usage(&key.0).count() + 2 >= USAGE_PER_MONTH_MAX {
             let project = if key.1 == OFFERED { OFFERED } else { OTHERS };
             key = (key.0, project.to_owned(), OTHERS.to_owned());

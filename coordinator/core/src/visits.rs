@@ -1,4 +1,7 @@
-//! Who is on the page. Sessions are rows, so that every replica knows them, and a logout or a denial ends them.
+//! Sessions and sign-in links for the web UI.
+//!
+//! Sessions are rows in the replicated state, so that every coordinator recognizes them and a
+//! logout or denial ends them everywhere.
 
 use steading_model::Timestamp;
 
@@ -9,16 +12,18 @@ use crate::level::LEVEL_FIFTH;
 use crate::limits::one_more;
 use crate::state::{State, Turn};
 
-/// How long a link is good, and the session that it begins, milliseconds.
+/// The lifetimes of a sign-in link and of a session, in milliseconds.
 const LINK_MS: u64 = 5 * 60_000;
 pub const SESSION_MS: u64 = 12 * 3_600_000;
 
-/// Sessions and links of one name, beyond which the one goes that ends first; and of all.
+/// Maximum number of sessions and links per user, and in total. At the per-user limit, the entry
+/// that expires first is removed.
 const VISITS_OF_ONE_MAX: usize = if cfg!(test) { 3 } else { 16 };
 const VISITS_MAX: usize = 20_000;
 
 impl State {
-    /// The session or link whose secret has this hash, while it counts.
+    /// The session or link whose secret has this hash. `None` if it has expired, or if its user's
+    /// key has changed.
     pub fn visit(&self, hash: &str, now: Timestamp) -> Option<&Visit> {
         let visit =
             self.visits.get(&hash.to_owned()).filter(|it| now.max(self.now()) < it.until)?;
@@ -26,7 +31,7 @@ impl State {
         (key == visit.key).then_some(visit)
     }
 
-    /// `visit.until` is not looked at.
+    /// Creates a sign-in link. The `until` and `is_link` fields of the given row are ignored.
     pub(crate) fn invite(
         &mut self,
         turn: &Turn,
@@ -49,7 +54,8 @@ impl State {
         Ok(())
     }
 
-    /// Ends a session or uses a link up. With `session` a link becomes that one; repeated, it is answered again.
+    /// Ends a session or uses up a sign-in link. If `session` is set, the link is exchanged for a
+    /// session with that hash. Idempotent.
     pub(crate) fn end_visit(
         &mut self,
         turn: &Turn,
@@ -69,7 +75,8 @@ impl State {
         Ok(())
     }
 
-    /// Which certificate began a session is not known, so one that is denied ends all.
+    /// Ends the sessions of a denied subject. Sessions do not record their certificate, so denying
+    /// a certificate serial ends all sessions.
     pub(crate) fn end_visits_of(&mut self, denied: &str) {
         let is_serial = denied.starts_with(&serial_subject(""));
         self.end_visits(|it| is_serial || subject(it.role, &it.name) == denied);

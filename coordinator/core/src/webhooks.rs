@@ -1,5 +1,7 @@
-//! Who hears of a project's runs. The end of a run and what is owed for it are one step, so none is lost with a
-//! leader; a delivery whose answer is lost comes again, under the same id.
+//! Outgoing webhooks, which are notified of a project's finished runs and audit records.
+//!
+//! The proposal that finishes a run also queues its deliveries, so a change of leader loses none.
+//! If a response is lost, the delivery is sent again with the same ID.
 
 use std::sync::Arc;
 
@@ -15,29 +17,30 @@ use crate::limits::at_most;
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
 
-/// Of a project, and of all.
+/// Maximum number of webhooks per project, and across all projects.
 const WEBHOOKS_OF_ONE_MAX: usize = 10;
 const WEBHOOKS_MAX: usize = 1_000;
-/// Largest webhook, encoded, bytes.
+/// Maximum encoded size of a webhook, in bytes.
 const ROW_BYTES_MAX: usize = 16 << 10;
-/// Deliveries of a webhook that wait, beyond which the oldest goes; and those that are kept after their end.
+/// Per webhook, the maximum number of pending deliveries and of retained finished deliveries.
+/// Beyond either limit, the oldest delivery is dropped.
 const WAITING_MAX: u64 = if cfg!(test) { 4 } else { 1_000 };
 const SETTLED_MAX: usize = 20;
 
 impl State {
-    /// By project and name.
+    /// All webhooks, sorted by project and name.
     pub fn webhooks(&self) -> impl Iterator<Item = (&(ProjectId, String), &Webhook)> {
         self.webhooks.iter().map(|(key, row)| (key, row.as_ref()))
     }
 
-    /// By name.
+    /// The project's webhooks, sorted by name.
     pub fn webhooks_of(&self, project: ProjectId) -> impl Iterator<Item = (&str, &Webhook)> {
         let from = self.webhooks.range((project, String::new())..);
         from.take_while(move |(key, _)| key.0 == project)
             .map(|(key, row)| (key.1.as_str(), row.as_ref()))
     }
 
-    /// Oldest first.
+    /// The webhook's deliveries, oldest first.
     pub fn deliveries(
         &self,
         project: ProjectId,
@@ -49,7 +52,8 @@ impl State {
         all.map(|(key, row)| (key, row.as_ref()))
     }
 
-    /// `webhook`: none removes it. Its `last` is not looked at.
+    /// Sets a webhook, or removes it if `webhook` is `None`. The `last` field of the given row is
+    /// ignored.
     pub(crate) fn set_webhook(
         &mut self,
         (project, name): (&ProjectKey, String),
@@ -79,7 +83,8 @@ impl State {
         at_most("number of webhooks", self.webhooks.len(), WEBHOOKS_MAX)
     }
 
-    /// The run has ended. Of a stranger's nobody hears: its words would be the stranger's.
+    /// Queues deliveries for a finished run. Untrusted runs are skipped, because an outsider would
+    /// control the text of the notification.
     pub(crate) fn owe_deliveries(&mut self, turn: &Turn, run: RunId, conclusion: Conclusion) {
         let Some(row) = self
             .run(run)
@@ -100,7 +105,8 @@ impl State {
         self.owe_to(keys, delivery);
     }
 
-    /// To the webhooks that ask for this topic: those of its project, or of all that have approvers.
+    /// Queues an audit record for the webhooks that subscribe to `topic`. A project's record goes
+    /// to that project's webhooks. A farm-wide record goes to every project that has approvers.
     pub(crate) fn owe_record(&mut self, topic: &str, (number, record): (u64, &Arc<Record>)) {
         let cares = |project: ProjectId| match &record.project {
             Some((_, own)) => *own == project,
@@ -134,7 +140,8 @@ impl State {
         }
     }
 
-    /// Each names its run. No fate: it was of no interest, and goes.
+    /// Records the results of deliveries, each identified by its number and run. A delivery without
+    /// a result did not match the webhook's filters, and is removed.
     pub(crate) fn settle_deliveries(
         &mut self,
         (project, name): &(ProjectId, String),

@@ -1,4 +1,4 @@
-//! Writes to the tables that have an index, which is told of each.
+//! Write methods for the indexed tables. Each method updates the index together with the row.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ impl State {
         self.reindex_run(id, old.as_deref(), new.as_deref());
     }
 
-    /// Changes the row of a run that is there.
+    /// Edits a run's row. Does nothing if the run does not exist.
     pub(crate) fn edit_run(&mut self, turn: &Turn, id: RunId, edit: impl FnOnce(&mut Run)) {
         if let Some(run) = self.runs.get(&id) {
             let mut row = Run::clone(run);
@@ -44,7 +44,7 @@ impl State {
         self.index.job(old.as_deref(), new.as_deref(), run.map(Arc::as_ref));
     }
 
-    /// Changes the row of a job that is there.
+    /// Edits a job's row. Does nothing if the job does not exist.
     pub(crate) fn edit_job(&mut self, turn: &Turn, id: JobId, edit: impl FnOnce(&mut Job)) {
         if let Some(job) = self.jobs.get(&id) {
             let mut row = Job::clone(job);

@@ -1,4 +1,4 @@
-//! Which credentials a workflow gives to its steps.
+//! Determines which credentials a workflow gives to its steps.
 //!
 //! A step can change the outside world only with a credential: a secret, an identity token, or a
 //! forge token with declared write permissions. The agent uses these rules to find the first step
@@ -19,16 +19,16 @@ pub const TOKEN: &str = "GITHUB_TOKEN";
 /// The secrets that some part of a workflow reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecretNames {
-    /// In lower case. `None` stands for every secret, as in `toJSON(secrets)`.
+    /// Lowercase secret names. `None` means every secret, as in `toJSON(secrets)`.
     pub names: Option<BTreeSet<String>>,
 }
 
-/// The credentials that the steps of a job may be given, as far as the planner can tell.
+/// The planner's estimate of the credentials that a job's steps may receive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The job may have side effects whichever secrets exist.
+    /// True if the job may have side effects regardless of which secrets exist.
     pub always: bool,
-    /// Otherwise it may have side effects if one of these secrets exists. In lower case.
+    /// Lowercase secret names. The job may have side effects if any of these secrets exists.
     pub secrets: BTreeSet<String>,
 }
 
@@ -36,7 +36,7 @@ impl SecretNames {
     /// Finds the secrets that the expressions in any string of `texts` read.
     pub(crate) fn read_by(texts: &impl Serialize) -> Self {
         let mut members = Members::default();
-        // Most workflows do not contain the word, so their strings need no parsing.
+        // Fast path: most workflows never mention `secrets`, so their strings need no parsing.
         let has_word = |json: String| json.to_ascii_lowercase().contains("secrets");
         if serde_json::to_string(texts).is_ok_and(has_word) {
             read_strings(&serde_json::json!(texts), &mut members);
@@ -52,8 +52,8 @@ impl SecretNames {
 impl StepSpec {
     /// Whether a credential could let this step change the outside world.
     ///
-    /// Built-in actions are written to be repeatable. A cached step is too, because a cache hit
-    /// skips it.
+    /// Built-in actions are designed to be safe to repeat. Cached steps count as safe too, because
+    /// a cache hit may skip them anyway.
     pub fn can_have_side_effects(&self) -> bool {
         match &self.kind {
             StepKind::Run { .. } => self.cache.is_none(),
@@ -80,7 +80,7 @@ impl StepSpec {
 }
 
 impl JobSpec {
-    /// The secrets that every step of the job receives, through an `env` or `defaults`.
+    /// The secrets that every step receives through the job's `env`, `container` or `defaults`.
     pub fn secrets_of_every_step(&self) -> SecretNames {
         let container = self.container.as_ref().map(|it| (&it.env, &it.options));
         let defaults = (&self.default_shell, &self.default_working_directory);
@@ -97,8 +97,9 @@ impl JobSpec {
         self.writable_scopes().any(|scope| scope != ID_TOKEN)
     }
 
-    /// Whether the job must not receive this secret, because it is the forge token and the job has
-    /// `permissions: {}`. The forge of a runner bridge limits its tokens itself.
+    /// Whether `secret` is the forge token and must be withheld because the job has
+    /// `permissions: {}`. Ephemeral runner jobs are exempt, because their forge restricts its own
+    /// tokens.
     pub fn is_denied(&self, secret: &str) -> bool {
         secret.eq_ignore_ascii_case(TOKEN)
             && self.hired.is_none()
@@ -106,7 +107,8 @@ impl JobSpec {
     }
 
     /// Estimates the job's credentials before its steps are evaluated. `read` holds the secrets
-    /// that its steps read, and `renamed` is set if a calling job chooses their values.
+    /// that the steps read. `renamed` is true if a calling job supplies the values of those
+    /// secrets.
     pub(crate) fn credentials(&self, read: &SecretNames, renamed: bool) -> Option<Credentials> {
         let secrets = read.names.iter().flatten().filter(|name| !is_implicit(name));
         let mut secrets = BTreeSet::from_iter(secrets.cloned());
@@ -123,8 +125,8 @@ impl JobSpec {
     }
 }
 
-/// Whether every job receives this secret without naming it. Such a secret is not a credential in
-/// itself: the forge token is one only with declared write permissions.
+/// Whether every job receives this secret without naming it. Implicit secrets do not count as
+/// credentials, except for a forge token with declared write permissions.
 pub fn is_implicit(secret: &str) -> bool {
     let implicit = [TOKEN, "ACTIONS_RUNNER_DEBUG", "ACTIONS_STEP_DEBUG"];
     implicit.iter().any(|name| secret.eq_ignore_ascii_case(name))

@@ -1,19 +1,19 @@
-//! What a person reads about a pipeline that is wrong, or that could be better.
+//! Errors and warnings about a workflow file, as shown to the user.
 
 use std::fmt;
 
-/// One thing to say about one place of a file.
+/// An error or warning at one position in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     pub file: String,
-    /// From 1; 0 where the file as a whole is meant.
+    /// 1-based line number, or 0 if the diagnostic applies to the whole file.
     pub line: u32,
-    /// From 1, counted in characters; 0 where the file as a whole is meant.
+    /// 1-based column in characters, or 0 if the diagnostic applies to the whole file.
     pub column: u32,
     pub message: String,
-    /// What to do about it.
+    /// A suggested fix.
     pub hint: Option<String>,
-    /// The pipeline is accepted all the same.
+    /// True for a warning, which does not cause the workflow to be rejected.
     pub warning: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Which events start a workflow, by the filters of `on:`, and which events bring untrusted code.
+//! Matches events against a workflow's `on:` filters, and detects events that carry untrusted code.
 
 use serde_json::Value;
 
@@ -8,8 +8,8 @@ use crate::pipeline::Trigger;
 /// Dependabot's login. Its runs are untrusted, because they run dependencies that nobody reviewed.
 pub const DEPENDABOT: &str = "dependabot[bot]";
 
-/// Whether a payload from GitHub, Gitea or Forgejo is about code from a fork, from Dependabot or
-/// from no branch. `repository` is the base repository if the payload names none.
+/// Whether a GitHub, Gitea or Forgejo payload refers to code from a fork, from Dependabot or from
+/// an AGit pull request. `repository` is used as the base repository if the payload names none.
 pub fn is_untrusted(payload: &Value, repository: &str) -> bool {
     let text = |pointer| payload.pointer(pointer).and_then(Value::as_str);
     if text("/pull_request/user/login") == Some(DEPENDABOT) || is_of_no_branch(payload) {
@@ -25,30 +25,32 @@ pub fn is_untrusted(payload: &Value, repository: &str) -> bool {
     name.is_none_or(|name| !name.eq_ignore_ascii_case(base.unwrap_or(repository)))
 }
 
-/// Whether the payload's pull request was pushed without a fork or a branch (AGit). On Gitea and
-/// Forgejo, every reader of a repository can do that, and the payload names it as the head repository.
+/// Whether the payload's pull request was pushed without a fork or a branch (the AGit flow). Gitea
+/// and Forgejo allow this for anyone with read access, and report the base repository as the head
+/// repository.
 pub fn is_of_no_branch(payload: &Value) -> bool {
     let it = &payload["pull_request"];
     it["head"]["ref"].as_str().is_some_and(|name| name.starts_with("refs/pull/")) || it["flow"] == 1
 }
 
-/// What happened, as far as `on:` tells pipelines apart by it.
+/// The properties of an event that `on:` filters can match.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Event<'a> {
-    /// `push`, `pull_request`, …
+    /// The event name, such as `push` or `pull_request`.
     pub name: &'a str,
-    /// The activity type, `action` in the payload. Empty: not known, and any will do.
+    /// The activity type (`action` in the payload). Empty if unknown, which matches any filter.
     pub activity: &'a str,
-    /// The whole ref, as in `refs/heads/main`. Of a pull request the one that it is to be
-    /// merged into. Empty: not known, and any will do.
+    /// The full ref, such as `refs/heads/main`. For a pull request, this is the base branch. Empty
+    /// if unknown, which matches any filter.
     pub git_ref: &'a str,
-    /// Paths that changed, relative to the repository. `None`: not known, and any will do.
+    /// The changed paths, relative to the repository root. `None` if unknown, which matches any
+    /// filter.
     pub changed: Option<&'a [String]>,
-    /// Of `workflow_run`: the name of the workflow that ran.
+    /// For `workflow_run` events, the name of the workflow that ran.
     pub workflow: &'a str,
 }
 
-/// Why an event does not start a pipeline.
+/// The reason why an event does not trigger a workflow.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoMatch {
     #[error("the workflow has no `{0}` trigger")]
@@ -67,15 +69,15 @@ pub enum NoMatch {
     Workflow(String),
 }
 
-/// Activities that count where `types` does not say.
+/// The activity types that match a pull request trigger without a `types` filter.
 pub const PULL_REQUEST_DEFAULT: &[&str] = &["opened", "synchronize", "reopened"];
 
-/// Whether the event starts a pipeline with these triggers, by GitHub's rules: within a list
-/// the last pattern that fits decides, and what several filters say has to hold together.
+/// Checks whether `event` starts a workflow with these triggers. As on GitHub, every filter must
+/// accept the event, and the last matching pattern in a list wins.
 ///
 /// # Errors
 ///
-/// Why it does not.
+/// Identifies the filter that rejected the event.
 pub fn matches(event: &Event<'_>, triggers: &[Trigger]) -> Result<(), NoMatch> {
     let named = triggers.iter().find(|trigger| trigger.event == event.name);
     let trigger = named.ok_or_else(|| NoMatch::Event(event.name.to_owned()))?;
@@ -83,7 +85,7 @@ pub fn matches(event: &Event<'_>, triggers: &[Trigger]) -> Result<(), NoMatch> {
     filters.activity(event)?;
     filters.workflow(event)?;
     let is_tag = filters.git_ref(event)?;
-    // GitHub does not look at the paths of a tag.
+    // GitHub does not apply path filters to tags.
     if !is_tag {
         filters.paths(event)?;
     }
@@ -113,11 +115,11 @@ impl Filters<'_> {
         }
     }
 
-    /// Whether it is a tag.
+    /// Applies the branch and tag filters. Returns `Ok(true)` if the accepted ref is a tag.
     fn git_ref(&self, event: &Event<'_>) -> Result<bool, NoMatch> {
         let (branches, tags) = (Kind::of(self, "branches"), Kind::of(self, "tags"));
         if let Some(tag) = event.git_ref.strip_prefix("refs/tags/") {
-            // Who speaks of branches alone does not mean tags.
+            // A trigger that has only branch filters does not match tags.
             let good = if tags.is_silent() { branches.is_silent() } else { tags.takes(tag) };
             return if good { Ok(true) } else { Err(NoMatch::Tag(tag.to_owned())) };
         }
@@ -139,7 +141,7 @@ impl Filters<'_> {
     }
 }
 
-/// A filter and its `-ignore`.
+/// The patterns of a filter such as `branches`, and of its counterpart such as `branches-ignore`.
 struct Kind {
     wanted: Option<Vec<Pattern>>,
     ignored: Option<Vec<Pattern>>,
@@ -164,14 +166,15 @@ impl Kind {
     }
 }
 
-/// The last pattern that fits decides.
+/// Whether the pattern list includes `name`. The last matching pattern wins.
 fn fits(patterns: &[Pattern], name: &str) -> bool {
     let last = patterns.iter().rev().find(|pattern| pattern.fits(name));
     last.is_some_and(|pattern| !pattern.excludes)
 }
 
-/// The refs whose caches a run looks into, by its `github` context: its own, then the target of its pull request and the
-/// default branch, each once.
+/// The refs whose caches a run may read, given its `github` context: the run's own ref, the base
+/// branch of its pull request, and the default branch. The list is in that order, without
+/// duplicates.
 pub fn refs_of(github: &Value) -> Vec<String> {
     let text = |at: &str| github.pointer(at).and_then(|value| value.as_str()).unwrap_or("");
     let mut refs = vec![text("/ref").to_owned()];
@@ -261,7 +264,7 @@ mod tests {
         }
     }
 
-    /// Which filter says no.
+    /// Returns the name of the filter that rejects the event, or "yes" if the event matches.
     fn told(event: &Event<'_>, on: &str) -> &'static str {
         let on = if on.contains(':') { format!("{{{on}}}") } else { on.to_owned() };
         let text = format!("on: {on}\njobs: {{a: {{runs-on: x, steps: []}}}}\n");

@@ -1,28 +1,34 @@
-//! The patterns of `on:`: branches, tags and paths.
+//! Glob patterns for the branch, tag and path filters of `on:`.
 
-/// Longest pattern, characters; the parser refuses longer ones. No branch has a name as long, and
-/// the work grows with it.
+/// Maximum pattern length in characters, enforced by the workflow parser. Matching time grows with
+/// the length, and no real branch name is this long.
 pub(crate) const PATTERN_CHARS_MAX: usize = 1_000;
 
-/// A pattern: `*` is anything but `/`, `**` anything, `?` and `+` say how often what stands
-/// before them may come, `[a-z0-9]` is one of these, `\` takes the next as it is.
+/// A filter pattern in GitHub's syntax:
+///
+/// - `*` matches any characters except `/`.
+/// - `**` matches any characters.
+/// - `?` makes the preceding character optional, and `+` repeats it.
+/// - `[a-z0-9]` matches one character from the class.
+/// - `\` escapes the next character.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pattern {
-    /// `!` before it: what it matches is taken out again.
+    /// True if the pattern starts with `!`, which excludes the names that it matches.
     pub(crate) excludes: bool,
     parts: Vec<Part>,
-    /// The longest text that every name has which fits. Most paths of a push lack it.
+    /// The longest literal substring that every match contains. Checking for this substring rejects
+    /// most paths of a push cheaply.
     sure: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     One(One, Times),
-    /// `*`
+    /// `*`: any characters except `/`.
     Name,
-    /// `**`
+    /// `**`: any characters.
     Anything,
-    /// `**/`: folders, or none.
+    /// `**/`: zero or more directories.
     Folders,
 }
 
@@ -49,7 +55,7 @@ impl One {
 }
 
 impl Pattern {
-    /// Every text is a pattern; a bracket that does not close is itself.
+    /// Parses a pattern. Parsing cannot fail: an unclosed `[` is a literal character.
     pub(crate) fn new(text: &str) -> Self {
         let (excludes, text) = match text.strip_prefix('!') {
             Some(rest) => (true, rest),
@@ -97,13 +103,13 @@ impl Pattern {
         Self { excludes, sure: longest.iter().filter_map(Part::plain).collect(), parts }
     }
 
-    /// Whether the whole name fits. Takes as long as name and pattern are long, multiplied.
+    /// Whether the pattern matches all of `name`. Takes O(name length × pattern length) time.
     pub(crate) fn fits(&self, name: &str) -> bool {
         if !name.contains(&self.sure) {
             return false;
         }
         let name: Vec<char> = name.chars().collect();
-        // Up to which characters of the name the parts so far may reach.
+        // `reached[i]` is true if the parts so far can match the first `i` characters of the name.
         let mut reached = vec![false; name.len() + 1];
         reached[0] = true;
         for part in &self.parts {
@@ -148,7 +154,8 @@ impl Part {
     }
 }
 
-/// The ranges up to `]`, and how many characters they take with it.
+/// Parses a character class up to `]`. Returns its ranges and the number of characters consumed,
+/// including the `]`.
 fn class(chars: &[char]) -> Option<(Vec<(char, char)>, usize)> {
     let end = chars.iter().position(|c| *c == ']').filter(|end| *end > 0)?;
     let mut ranges = Vec::new();

@@ -1,77 +1,88 @@
-//! The job that brings an event's commit from its forge into the CAS: what it is told, and what it tells back.
+//! The input and output of an import job, which fetches an event's commit from the forge into the
+//! content-addressed store.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Where the workflows of a commit are looked for: the first folder that has any decides.
+/// Directories that are searched for a commit's workflows. Only the first directory that contains a
+/// workflow is used.
 pub const FOLDERS: [&str; 4] =
     [".steading/pipelines", ".forgejo/workflows", ".gitea/workflows", ".github/workflows"];
 
-/// Where the overlay of a source stands.
+/// Path of the overlay file, relative to the repository root.
 pub const OVERLAY_FILE: &str = ".steading/overlay.yml";
 
-/// The job's one secret, which reads the repository.
+/// Name of the import job's only secret, a token with read access to the repository.
 pub const TOKEN: &str = "forge_token";
 
-/// The job's one output: [`Imported`], as JSON.
+/// Name of the import job's only output, which holds an [`Imported`] as JSON.
 pub const OUTPUT: &str = "imported";
 
-/// What is to be fetched.
+/// Describes the commit that an import job fetches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportSpec {
-    /// Of the project's repository, never of a fork.
+    /// Clone URL of the project's repository. Never the URL of a fork.
     pub url: String,
-    /// A commit, or a full ref.
+    /// The commit SHA or full ref to fetch.
     pub wanted: String,
-    /// What is fetched is a merge of this commit into another; empty where that does not matter.
+    /// If not empty, the fetched commit must be a merge of this commit into another.
     pub merges: String,
-    /// Where that was moved to another base just now: the commit which this had. The merge is into it, or into the
-    /// newest of the branch that `changed` names; any other is still that with the base before.
+    /// Set if the pull request's base branch has just been changed, and holds the commit of the new
+    /// base. The merge must then be into this commit or into the tip of the branch in `changed`.
+    /// Any other merge is a stale merge with the previous base.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub moved_onto: String,
-    /// The ref that its runs are of.
+    /// The ref that the resulting runs belong to.
     pub git_ref: String,
     pub changed: Changed,
-    /// Of a new branch, its first commit: paths count from that one's parent, whatever `changed` tells earlier agents.
+    /// For a new branch, the branch's first commit. Changed paths are computed from this commit's
+    /// parent. This overrides `changed`, which remains for older agents.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub first: String,
-    /// Of a merged pull request, its last commit: what that changed since it left the commit which `changed` names.
+    /// For a merged pull request, its last commit. Changed paths are those that this commit changed
+    /// since it diverged from the commit in `changed`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub merged: String,
 }
 
-/// How the message of an import begins that did not find the merge. The leader then asks the forge why.
+/// Prefix of the error message of an import that could not find the merge commit. The leader reacts
+/// by querying the forge for the reason.
 pub const NO_MERGE: &str = "the forge has no merge of this commit";
 
-/// Since when paths count as changed, for the filters of `on:`.
+/// The baseline for computing changed paths, which the `paths` filters of `on:` are matched
+/// against.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Changed {
     #[default]
     Unknown,
-    /// `git diff COMMIT..`
+    /// Paths changed since this commit (`git diff COMMIT..`).
     Since(String),
-    /// `git diff REF...`: since it left this branch.
+    /// Paths changed since the merge base with this branch (`git diff REF...`).
     Beside(String),
 }
 
-/// What was found.
+/// The output of an import job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Imported {
     pub commit: String,
-    /// Of that commit; of a merge, that of the commit which it merges.
+    /// The commit message. For a pull request's merge commit, this is the message of the merged
+    /// commit.
     pub message: String,
-    /// The mail address of who wrote that one.
+    /// Email address of the author of the commit that `message` comes from.
     #[serde(default)]
     pub author: String,
-    /// Root `Directory` of its files, and what checkouts make a `.git` of: `HASH/SIZE`; the second may be empty.
+    /// Digest (`HASH/SIZE`) of the root `Directory` of the commit's files. `git` is the digest of
+    /// the data from which checkouts build `.git`, and may be empty.
     pub source: String,
     pub git: String,
-    /// None where no workflow asks, that cannot be told, or they are too many: then any filter fits.
+    /// The changed paths. `None` if no workflow filters on paths, or if the paths are unknown or
+    /// too many. `None` matches every filter.
     pub changed: Option<Vec<String>>,
-    /// Their paths.
+    /// Paths of the commit's workflow files.
     pub workflows: Vec<String>,
-    /// Of these, of what they call, of the overlay and the lock file; or why one cannot be had.
+    /// Contents of the workflows, the workflows that they call, the overlay and the lock file. A
+    /// file that could not be read maps to an error message.
     pub texts: BTreeMap<String, Result<String, String>>,
 }

@@ -1,5 +1,5 @@
-//! The job specification, which the planner writes and an agent reads. The agent returns a result
-//! (see `result.rs`).
+//! The job specification, which the planner writes and an agent reads. The agent returns a
+//! `JobResult`.
 //!
 //! The specification and the result are JSON documents in the content-addressable store (CAS) and
 //! not protobuf messages, because the planner and the agent share the Rust types. The coordinator
@@ -23,24 +23,24 @@ use crate::uses::ActionReference;
 
 use crate::rights::CacheMode;
 
-/// The language as this version understands it. A run keeps the dialect that it
-/// was planned with.
+/// The version of the workflow language that this release implements. A run keeps the dialect that
+/// it was planned with.
 pub const DIALECT: &str = "2026-12";
 
-/// A scalar of the pipeline as it was written, and where. What holds `${{ }}` is
-/// evaluated where its contexts are known: most of a job only on the agent.
+/// An unevaluated scalar from the workflow file, with its source position. Its `${{ }}` expressions
+/// are evaluated once their contexts are known, which for most of a job is on the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Text {
     pub value: String,
-    /// From 1; 0 where it was not written but computed.
+    /// 1-based line number, or 0 for a generated value.
     #[serde(default)]
     pub line: u32,
     #[serde(default)]
     pub column: u32,
 }
 
-/// What `runs-on` may ask for on any host: GitHub's names for its own, and those that
-/// every agent here has.
+/// The `runs-on` labels that every agent accepts: GitHub's hosted runner labels and a few generic
+/// labels.
 pub const USUAL_LABELS: [&str; 9] = [
     "ubuntu-latest",
     "ubuntu-26.04",
@@ -55,23 +55,25 @@ pub const USUAL_LABELS: [&str; 9] = [
 
 pub use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL};
 
-/// A label of agents that are all of [`NativeAction`] themselves, and not only what release 0.1 was.
+/// Label of agents that implement every [`NativeAction`], rather than only the built-in actions of
+/// release 0.1.
 pub const NATIVES_LABEL: &str = "steading.natives";
 
-/// A label of agents that read specs of several parts, see [`crate::StoredSpec`]. Jobs that have
-/// one ask for it: an older agent would miss a part without noticing.
+/// Label of agents that can read multi-part specs (see [`crate::StoredSpec`]). Jobs with such a
+/// spec require this label, because an older agent would silently ignore the extra parts.
 pub const PARTS_LABEL: &str = "steading.parts";
 
-/// A label of agents that run steps in the background.
+/// Label of agents that support background steps.
 pub const BACKGROUND_LABEL: &str = "steading.background";
 
-/// A label of agents that are runners of forges, which bridges ask for.
+/// Label of agents that can act as ephemeral runners for a forge. Jobs created by a bridge require
+/// this label.
 pub const HIRED_LABEL: &str = "steading.hired";
 
-/// A label of agents that fetch the commits of events.
+/// Label of agents that can run import jobs, which fetch an event's commit.
 pub const IMPORT_LABEL: &str = "steading.import";
 
-/// Labels that jobs get besides those of `runs-on`.
+/// Labels that Steading adds to a job's requirements on top of `runs-on`.
 pub const OWN_LABELS: [&str; 7] = [
     ACTIONS_LABEL,
     BACKGROUND_LABEL,
@@ -82,8 +84,8 @@ pub const OWN_LABELS: [&str; 7] = [
     CONTAINERS_LABEL,
 ];
 
-/// What `runs-on` may ask for on a host, in lower case as jobs have it. `architecture`: as Rust calls it;
-/// `more`: `NAME` or `NAME=IMAGE`.
+/// Returns the lowercase `runs-on` labels that a host accepts. `architecture` uses Rust's naming,
+/// such as `x86_64`. Each item of `more` is `NAME` or `NAME=IMAGE`.
 pub fn host_labels<'a>(
     architecture: &'a str,
     more: impl IntoIterator<Item = &'a str>,
@@ -103,12 +105,12 @@ pub fn host_labels<'a>(
     labels
 }
 
-/// Short digests of the jobs through which one is called.
+/// Short digests that identify the chain of jobs through which a reusable workflow was called.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Callers {
-    /// Of their keys.
+    /// Digest of the calling jobs' keys.
     pub jobs: String,
-    /// Of these and the values of their matrices.
+    /// Digest of the calling jobs' keys and matrix values.
     pub legs: String,
 }
 
@@ -132,109 +134,118 @@ pub struct MatrixAxis {
     pub jobs: usize,
 }
 
-/// One job for one agent.
+/// Everything that an agent needs to run one job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobSpec {
     pub dialect: String,
-    /// The pipeline's file, for messages about positions in it.
+    /// Path of the workflow file, for messages that refer to source positions.
     pub file: String,
-    /// The key under `jobs:`, in the file that has it: what `github.job` says.
+    /// The job's key under `jobs:` in its own file. This is the value of `github.job`.
     pub key: String,
-    /// For people.
+    /// The job's display name.
     pub name: String,
-    /// Of a called pipeline: what tells its callers from others, also in the next run.
+    /// For a job in a reusable workflow, identifies its callers in a way that is stable across
+    /// runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub callers: Option<Callers>,
     /// The job's place in the matrices of its calling jobs, outermost first, and then in its own.
     /// Matrices with a single combination are omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub matrices: Vec<MatrixPosition>,
-    /// Root `Directory` of the source in the CAS, `HASH/SIZE`.
+    /// Digest (`HASH/SIZE`) of the source's root `Directory` in the CAS.
     pub source: String,
-    /// What a checkout makes a `.git` of, likewise; empty where there is nothing.
+    /// Digest (`HASH/SIZE`) of the data from which a checkout builds `.git`. Empty if there is no
+    /// such data.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub git: String,
-    /// Contexts that are known before the job starts: `github`, `needs`, `strategy`,
-    /// `matrix`, `inputs`, `vars`. An object.
+    /// A JSON object with the contexts that are known before the job starts: `github`, `needs`,
+    /// `strategy`, `matrix`, `inputs` and `vars`.
     pub contexts: serde_json::Value,
-    /// The workflow's `env`, then the submission's, then the job's: later wins. In order.
+    /// The `env` of the workflow, the submission and the job, in that order. Later layers override
+    /// earlier layers.
     pub env: Vec<EnvLayer>,
     pub steps: Vec<StepSpec>,
     /// The job's `outputs:`.
     #[serde(default)]
     pub outputs: Vec<(String, Text)>,
-    /// `defaults.run` of job over workflow.
+    /// `defaults.run.shell` of the job, or else of the workflow.
     #[serde(default)]
     pub default_shell: Option<Text>,
     #[serde(default)]
     pub default_working_directory: Option<Text>,
-    /// Milliseconds.
     pub timeout_ms: u64,
-    /// What it asks for of the machine, and may not use more of: thousandths of a core, MiB.
-    /// 0: it does not say.
+    /// The job's CPU request and limit, in thousandths of a core. `memory_mib` is the same for
+    /// memory. 0 means unspecified.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub cpu_milli: u32,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub memory_mib: u32,
-    /// `continue-on-error`: those that need it go on with what it leaves, though it fails.
+    /// The job's `continue-on-error`. If true, dependent jobs run and use this job's results even
+    /// if it fails.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_fail: bool,
-    /// How long it may go on once it is cancelled, milliseconds. `None`: it does not say.
+    /// How long the job may keep running after it is cancelled. `None` if the workflow does not set
+    /// a limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cancel_timeout_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub environment: Option<EnvironmentSpec>,
-    /// The labels that `runs-on` asks for, in lower case: an agent may have an image for one.
+    /// The lowercase labels from `runs-on`. An agent may map a label to a container image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub runs_on: Vec<String>,
-    /// Where its steps run; `None`: on the machine.
+    /// The container in which the steps run. `None` runs the steps directly on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerSpec>,
-    /// What runs beside it, by name.
+    /// The job's service containers, by name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<(String, ContainerSpec)>,
-    /// What its token may do, `read` or `write` by scope; nothing in the others.
-    /// `None`: the pipeline does not say.
+    /// The token's access level (`read` or `write`) for each scope. Unlisted scopes get no access.
+    /// `None` if the workflow does not set `permissions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Option<BTreeMap<String, String>>,
     /// `x-steading.repeatable`: whether the job is safe to run again after its agent is lost. `None`
     /// leaves the decision to the credentials that its steps are given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repeatable: Option<bool>,
-    /// What it may do with the cache of actions. `None`: what its event may.
+    /// The job's access to the `actions/cache` store. `None` uses the default for the run's event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_mode: Option<CacheMode>,
-    /// Of a called pipeline: what each caller lets it see of its secrets, the outermost first.
-    /// Coordinators apply it, so that an agent gets no secret that the job may not see.
+    /// For a job in a reusable workflow, the secrets that each caller passes on, outermost caller
+    /// first. The coordinator applies these scopes, so that an agent never receives a secret that
+    /// the job may not read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretScope>,
-    /// The secrets that the job names, in lower case; it gets no others. `None`: all.
+    /// Lowercase names of the secrets that the job refers to. The job receives no other secrets.
+    /// `None` means all secrets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reads_secrets: Option<BTreeSet<String>>,
-    /// The commits that a lock file has, by [`crate::action::RemoteAction::locked_name`]. Where
-    /// there is one that lists the workflow, no other action runs by a tag or branch.
+    /// The commits pinned by the lock file, keyed by [`crate::action::RemoteAction::locked_name`].
+    /// Set if a lock file lists the workflow. Any other action that is referenced by tag or branch
+    /// is then refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locked: Option<BTreeMap<String, String>>,
-    /// It is a job of a forge's CI.
+    /// Set if the job runs on behalf of a forge's own CI system, through a bridge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hired: Option<HiredSpec>,
-    /// It has no steps, and fetches this.
+    /// Set for an import job, which has no steps and only fetches a commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<ImportSpec>,
 }
 
-/// For whom a job works that a bridge hired.
+/// Settings for an ephemeral runner job that a bridge provisioned for a forge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HiredSpec {
-    /// As [`steading_model::Forge`] reads it.
+    /// The kind of forge, in the format that [`steading_model::Forge`] parses.
     pub forge: String,
-    /// The forge's address, without an organisation.
+    /// The forge's base URL, without an organization.
     pub server: String,
     pub label: String,
-    /// It may begin again elsewhere, and so freezes without its lease.
+    /// True if the job may be restarted on another agent. The job is therefore frozen if its lease
+    /// lapses.
     pub spot: bool,
-    /// The job's source is the forge's own runner, which waits for so many milliseconds for something to
-    /// do. None: the job's steps are the forge's, and its source is there.
+    /// If set, the job's source is the forge's own runner binary, which waits this many
+    /// milliseconds for work. If `None`, the agent runs the forge's steps itself and the repository
+    /// is fetched from the forge.
     pub idle_ms: Option<u64>,
 }
 
@@ -242,16 +253,17 @@ pub struct HiredSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnvironmentSpec {
     pub name: String,
-    /// Evaluated after the steps.
+    /// The environment's `url`, which is evaluated after the steps have run.
     #[serde(default)]
     pub url: Option<Text>,
-    /// Its variables, which are stronger than the project's.
+    /// The environment's variables, which override the project's variables.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vars: BTreeMap<String, String>,
 }
 
 impl EnvironmentSpec {
-    /// The `vars` context of its job, made of the run's. None where that stays as it is.
+    /// Builds the job's `vars` context by applying the environment's variables on top of the run's.
+    /// Returns `None` if the environment has no variables.
     pub fn vars_over(&self, run: &serde_json::Value) -> Option<crate::expression::Value> {
         (!self.vars.is_empty()).then(|| {
             let mut all = run.as_object().cloned().unwrap_or_default();
@@ -262,38 +274,40 @@ impl EnvironmentSpec {
     }
 }
 
-/// A container that a job's steps run in, or that serves them. All but the image is evaluated
-/// where it starts.
+/// A job container or a service container. All fields except `image` are evaluated by the agent
+/// that starts the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
     pub image: String,
     #[serde(default)]
     pub env: EnvLayer,
-    /// Name and password for the image's registry.
+    /// Username and password for the image's registry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<(Text, Text)>,
-    /// Words of `docker create`.
+    /// Extra arguments for `docker create`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options: Option<Text>,
-    /// As `docker create --publish` has them.
+    /// Port mappings in the format of `docker create --publish`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Text>,
-    /// As `docker create --volume` has them.
+    /// Volume mounts in the format of `docker create --volume`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<Text>,
-    /// Of a service: in the place of what its image starts.
+    /// For a service, overrides the image's entrypoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Text>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<Text>,
 }
 
-/// What a called pipeline sees of its caller's secrets, besides `GITHUB_TOKEN`.
+/// The secrets that a caller passes to a reusable workflow. `GITHUB_TOKEN` is always available in
+/// addition.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SecretScope {
-    /// The caller's file, for messages.
+    /// Path of the calling workflow, for error messages.
     pub file: String,
-    /// The caller's contexts where they are not the job's: `inputs`, `needs`, `strategy`, `matrix`.
+    /// The caller's `inputs`, `needs`, `strategy` and `matrix` contexts, which differ from those of
+    /// the called job.
     pub contexts: serde_json::Value,
     pub secrets: Vec<(String, Text)>,
 }
@@ -303,17 +317,17 @@ fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// Variables of one `env:`. A layer's values may use the layers before it.
+/// The variables of one `env:` block. Their values may refer to variables from earlier layers.
 pub type EnvLayer = Vec<(String, Text)>;
 
-/// One step.
+/// One step of a job or composite action.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StepSpec {
-    /// As written, or made up (`__run`, `__actions_checkout`, `__run_2`).
+    /// The step's `id`, or a generated ID such as `__run`, `__run_2` or `__actions_checkout`.
     pub id: String,
     #[serde(default)]
     pub name: Option<Text>,
-    /// Without the implied `success()`; see [`crate::expression::condition`].
+    /// The step's `if`, without the implicit `success()`. See [`crate::expression::condition`].
     #[serde(default, rename = "if")]
     pub condition: Option<Text>,
     #[serde(flatten)]
@@ -326,16 +340,16 @@ pub struct StepSpec {
     pub timeout_minutes: Option<Text>,
     #[serde(default)]
     pub cache: Option<CacheSpec>,
-    /// Those after it do not wait for its end.
+    /// True if later steps start without waiting for this step to finish.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub background: bool,
-    /// Of the step, from 1.
+    /// 1-based line of the step in the workflow file.
     #[serde(default)]
     pub line: u32,
 }
 
 impl StepSpec {
-    /// One that says nothing else.
+    /// Creates a step with default values for all other fields.
     pub fn new(kind: StepKind) -> Self {
         Self {
             id: String::new(),
@@ -351,12 +365,12 @@ impl StepSpec {
         }
     }
 
-    /// Whether it is one that runs beside others, or waits for such.
+    /// Whether the step runs in the background, or waits for or cancels background steps.
     pub fn is_concurrent(&self) -> bool {
         self.background || matches!(self.kind, StepKind::Wait { .. } | StepKind::Cancel { .. })
     }
 
-    /// The label of agents that can run the step, if not all can.
+    /// The agent label that this step requires, or `None` if every agent can run the step.
     pub fn label(&self) -> Option<&'static str> {
         let StepKind::Uses { action, .. } = &self.kind else { return None };
         match action.parse() {
@@ -369,7 +383,7 @@ impl StepSpec {
     }
 }
 
-/// What a step does.
+/// The action that a step performs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepKind {
@@ -385,45 +399,49 @@ pub enum StepKind {
         #[serde(default)]
         with: Vec<(String, Text)>,
     },
-    /// Waits for these steps in the background; none said: for all.
+    /// Waits for the listed background steps, or for all background steps if `steps` is `None`.
     Wait {
         #[serde(default)]
         steps: Option<Vec<String>>,
     },
-    /// Ends one.
+    /// Cancels a background step.
     Cancel { step: String },
 }
 
-/// `x-steading: {cache: …}` of a step. `cache: true` is `whole`.
+/// A step's cache settings, from `x-steading: {cache: …}`. `cache: true` sets only `whole`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CacheSpec {
-    /// Input is the whole workspace but `.git`, output the whole workspace afterwards.
+    /// If true, the input is the whole workspace except `.git`, and the output is the whole
+    /// workspace after the step.
     pub whole: bool,
-    /// Glob patterns relative to the workspace, `!` excludes.
+    /// Glob patterns for the input files, relative to the workspace. A leading `!` excludes files.
     pub inputs: Vec<String>,
-    /// Likewise; `?` before a pattern: may be missing.
+    /// Glob patterns for the output files, in the same syntax as `inputs`. A leading `?` marks an
+    /// optional output.
     pub outputs: Vec<String>,
-    /// GITHUB_ and RUNNER_ variables that the step reads; they join the key.
+    /// The `GITHUB_*` and `RUNNER_*` variables that the step reads. Their values are part of the
+    /// cache key.
     pub env: Vec<String>,
-    /// Absolute paths outside the workspace whose content joins the key.
+    /// Absolute paths outside the workspace whose contents are part of the cache key.
     pub tools: Vec<String>,
     /// Secrets that the step uses.
     pub secrets: Vec<String>,
-    /// The step uses the network; its result is believed for so many seconds.
+    /// Set if the step uses the network. The cached result is valid for this many seconds.
     pub network_max_age_s: Option<u64>,
-    /// A write outside the outputs fails the step.
+    /// If true, writing outside the declared outputs fails the step.
     pub strict: bool,
-    /// The result is kept on this machine also where the step cannot be isolated.
+    /// If true, the result is still cached on the local machine when the step cannot be sandboxed.
     pub isolation_optional: bool,
 }
 
-/// One leg of a job key that has ended, as the planner sees it.
+/// The planner's view of a finished job, or of one finished leg of a matrix job.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EndedJob {
     pub leg: u32,
     pub conclusion: Conclusion,
-    /// Beside success: a lock that was lost since.
+    /// The cause of the failure. On a successful job, this indicates that the job's lock has since
+    /// been lost.
     pub class: Option<FailureClass>,
     pub continue_on_error: bool,
     pub outputs: BTreeMap<String, String>,

@@ -1,9 +1,10 @@
-//! The pipeline language: parse, expressions, plan. Pure: no I/O, no clock, no
-//! randomness, no tokio. What GitHub Actions calls a workflow is a pipeline here.
+//! The workflow language: parser, expressions and planner. The crate does no I/O, reads no clock,
+//! and uses neither randomness nor tokio.
 //!
-//! [`parse`] turns a file into a [`Pipeline`] or into [`Diagnostic`]s with positions;
-//! [`plan`] says, from the results so far, which jobs to create next;
-//! [`expression`] is the `${{ }}` language, which the agent uses as well.
+//! - [`parse`] turns a workflow file into a [`Pipeline`], or into [`Diagnostic`]s with source
+//!   positions.
+//! - [`plan`] decides which jobs to create next, given the results so far.
+//! - [`expression`] implements the `${{ }}` language, which the agent also uses.
 
 pub mod credentials;
 mod diagnostic;
@@ -23,7 +24,7 @@ mod secrets;
 mod stored;
 mod uses;
 
-/// What steps use: references to actions, and their `action.yml`.
+/// Action references (the value of `uses:`) and action metadata (`action.yml`).
 pub mod action {
     pub use crate::metadata::{Action, ActionImage, ActionInput, Runs, Stages};
     pub use crate::parse::{check_action, parse_action};

@@ -1,5 +1,5 @@
-//! `strategy.matrix`: the combinations of its vectors, without what `exclude`
-//! takes away, and with what `include` adds.
+//! Expands `strategy.matrix` into legs: the cross product of its variables (called vectors here),
+//! minus `exclude`, plus `include`.
 
 use std::collections::BTreeMap;
 
@@ -8,36 +8,38 @@ use steading_model::limits::{MATRIX_LEGS_MAX, NAME_BYTES_MAX, head};
 use crate::expression::{Object, Value, loosely_equal};
 use crate::job::{MatrixAxis, MatrixPosition};
 
-/// Most keys that one combination may have, so that combinations are small whatever they are
-/// made of.
+/// Maximum number of keys in one combination. This bounds the size of a combination regardless of
+/// how it was built.
 const KEYS_MAX: usize = 256;
 
-/// Most axes that a job's specification describes. In a matrix with more, each job is a group of its
-/// own, so `steading/split` refuses to divide a suite among them.
+/// Maximum number of axes in a job's specification. In a matrix with more axes, each job forms its
+/// own group, so `steading/split` refuses to divide a suite among the jobs.
 const AXES_MAX: usize = 16;
 
-/// Most combinations before `exclude` takes some away.
+/// Maximum number of combinations before `exclude` is applied.
 const PRODUCT_MAX: usize = 4 * MATRIX_LEGS_MAX;
 
-/// Most values in all of `include`, or of `exclude`: each is looked for in every combination.
+/// Maximum total number of values in `include` or in `exclude`. Each value is compared with every
+/// combination.
 const FILTER_VALUES_MAX: usize = 20_000;
 
-/// One leg's `matrix` context, and what of it stands in the leg's name.
+/// The matrix values of one leg, which form its `matrix` context.
 #[derive(Clone, Debug)]
 pub(super) struct Combination {
     entries: Vec<(String, Value)>,
-    /// Entries before this one are of vectors, or of the `include` that made the leg.
+    /// The number of leading entries that appear in the leg's name. These come from the matrix
+    /// variables, or from the `include` entry that created the leg.
     named: usize,
 }
 
 impl Combination {
-    /// The `matrix` context.
+    /// Builds the leg's `matrix` context.
     pub(super) fn context(&self) -> Value {
         Value::object(self.entries.iter().map(|(key, value)| (key, value.clone())).collect())
     }
 
-    /// `a, b`: the values that tell the legs apart, also those within lists and objects. Empty where
-    /// there are none.
+    /// The comma-separated values that are appended to the job's name, such as `a, b`. Arrays and
+    /// objects are flattened. The result may be empty.
     pub(super) fn suffix(&self) -> String {
         let mut texts = Vec::new();
         self.entries[..self.named].iter().for_each(|(_, value)| collect_texts(value, &mut texts));
@@ -67,11 +69,11 @@ fn collect_texts(value: &Value, texts: &mut Vec<String>) {
     }
 }
 
-/// The legs of an evaluated matrix, in order: the first vector varies slowest.
+/// Expands an evaluated matrix into its legs. The first variable changes slowest.
 ///
 /// # Errors
 ///
-/// A sentence for the author of the matrix.
+/// Returns a message for the workflow's author.
 pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
     let Value::Object(matrix) = matrix else {
         return Err(format!("the matrix must be an object, found {}", describe(matrix)));
@@ -114,7 +116,8 @@ pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
     Ok(legs)
 }
 
-/// The place of each combination among the others. Empty if there is only one.
+/// Computes each combination's position in the matrix. Returns an empty list if there is only one
+/// combination.
 pub(super) fn positions(all: &[Combination]) -> Vec<MatrixPosition> {
     if all.len() < 2 {
         return Vec::new();
@@ -204,14 +207,14 @@ fn too_many_keys() -> String {
     format!("a matrix combination has more than {KEYS_MAX} keys")
 }
 
-/// Every combination of the vectors; none where there are no vectors.
+/// The cross product of the matrix variables. Empty if there are no variables.
 fn product(vectors: &[(&str, &[Value])], max: usize) -> Result<Vec<Combination>, String> {
     if vectors.is_empty() {
         return Ok(Vec::new());
     }
     let sizes = vectors.iter().map(|(_, values)| values.len());
     let size = sizes.fold(1_usize, usize::saturating_mul);
-    // Before anything is built.
+    // Check the size before allocating any combinations.
     if size > max {
         return Err(too_many(max));
     }
@@ -234,8 +237,9 @@ fn product(vectors: &[(&str, &[Value])], max: usize) -> Result<Vec<Combination>,
     Ok(legs)
 }
 
-/// An entry's keys that are vectors choose the legs that it joins, its other keys join
-/// them. An entry that finds none becomes a leg of its own, which later entries do not join.
+/// Applies `include`. The keys of an entry that are matrix variables select legs, and the entry's
+/// other keys are added to those legs. An entry that selects no leg becomes a new leg, which later
+/// entries cannot select.
 fn add_included(
     legs: &mut Vec<Combination>,
     vectors: &[(&str, &[Value])],
@@ -257,7 +261,8 @@ fn add_included(
             }
         }
         if !found {
-            // As on GitHub, where required checks go by the names that this makes.
+            // Put the matrix variables first, as GitHub does. The order determines the job's name,
+            // which required status checks refer to.
             let others = entry.entries().filter(|(key, _)| !is_vector(key));
             let entries = filter.entries().chain(others);
             let entries: Vec<_> =
@@ -276,8 +281,8 @@ fn matches(leg: &Combination, filter: &Object) -> bool {
     filter.entries().all(|(key, wanted)| fits(leg.get(key), wanted))
 }
 
-/// Whether a value is what a filter wants, each part of it as `==` has it. What the filter does
-/// not name may be anything; what is not there is null.
+/// Whether `value` matches an `include` or `exclude` filter, comparing leaves with `==`. Members
+/// that the filter omits match anything, and missing members count as null.
 fn fits(value: Option<&Value>, wanted: &Value) -> bool {
     match (value, wanted) {
         (value, Value::Object(wanted)) => wanted.entries().all(|(key, wanted)| {

@@ -1,43 +1,43 @@
-//! `action.yml` as it was parsed and validated.
+//! The parsed and validated form of an `action.yml`.
 
 use crate::job::{EnvLayer, StepSpec, Text};
 
-/// What an action says of itself.
+/// The metadata of an action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Action {
-    /// Empty where it says none.
+    /// Empty if the action declares no name.
     pub name: String,
-    /// In the order of the file. Their names differ in more than case.
+    /// The inputs in file order. Their names are unique, ignoring case.
     pub inputs: Vec<ActionInput>,
-    /// Those that have a `value`, which counts for composite actions alone.
+    /// The outputs that have a `value`. Only composite actions use this.
     pub outputs: Vec<(String, Text)>,
     pub runs: Runs,
 }
 
-/// An input that an action declares. Its `required` is for people: no runner enforces it.
+/// An input that an action declares. `required` is not stored, because no runner enforces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActionInput {
     pub name: String,
-    /// May hold expressions. `None` and an empty text come to the same.
+    /// The default value, which may contain expressions. `None` is equivalent to an empty string.
     pub default: Option<Text>,
-    /// What to say to those who use it all the same.
+    /// The `deprecationMessage`, shown when a step sets this input.
     pub deprecation: Option<String>,
 }
 
 /// How an action runs.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Runs {
-    /// Scripts, relative to the action's folder.
+    /// A JavaScript action. The script paths are relative to the action's directory.
     Node(Stages),
     Composite {
         steps: Vec<StepSpec>,
     },
-    /// Programs of an image.
+    /// A Docker action. The stages are entrypoints in the image.
     Docker(ActionImage, Stages),
 }
 
 impl Runs {
-    /// What it does itself; none: its steps do all.
+    /// The action's stages, or `None` for a composite action.
     pub fn stages(&self) -> Option<&Stages> {
         match self {
             Self::Node(stages) | Self::Docker(_, stages) => Some(stages),
@@ -46,34 +46,35 @@ impl Runs {
     }
 }
 
-/// What an action starts before the job's first step, in its turn, and after the last step.
+/// An action's entry points. `pre` runs before the job's first step, `main` runs as the step
+/// itself, and `post` runs after the last step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stages {
-    /// Of an image: empty where that says what it starts.
+    /// For a Docker action, empty means the image's default entrypoint.
     pub main: String,
     pub pre: Option<String>,
-    /// `None`: always. See [`crate::expression::stage_condition`].
+    /// The condition for `pre`. `None` means always. See [`crate::expression::stage_condition`].
     pub pre_if: Option<Text>,
     pub post: Option<String>,
-    /// Likewise.
+    /// The condition for `post`. `None` means always.
     pub post_if: Option<Text>,
-    /// The release of node that it asks for; 0 of an image.
+    /// The Node.js major version that the action requests. 0 for a Docker action.
     pub node: u32,
 }
 
-/// The image of an action.
+/// The container settings of a Docker action.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ActionImage {
-    /// `docker://IMAGE`, or the file that it is built by, relative to the action's folder.
+    /// Either `docker://IMAGE`, or the path of a Dockerfile relative to the action's directory.
     pub image: String,
-    /// `None`: what the step says.
+    /// The container's arguments. If `None`, the step supplies the arguments.
     pub args: Option<Vec<Text>>,
-    /// What the step does not set.
+    /// Environment variables that apply unless the step sets them.
     pub env: EnvLayer,
 }
 
 impl Action {
-    /// One that is nothing but an image.
+    /// Creates the metadata for a step that uses a container image directly.
     pub fn of_image(image: String) -> Self {
         let image = ActionImage { image, ..ActionImage::default() };
         let runs = Runs::Docker(image, Stages::default());

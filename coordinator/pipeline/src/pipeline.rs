@@ -1,4 +1,4 @@
-//! A pipeline as it was parsed and validated.
+//! The data model of a parsed and validated workflow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,34 +11,35 @@ use crate::job::{ContainerSpec, EnvLayer, StepSpec, Text};
 use crate::rights::{CacheMode, Permissions};
 use crate::uses::Locked;
 
-/// A parsed, validated pipeline.
+/// A parsed and validated workflow.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Pipeline {
-    /// The file it was read from, for messages.
+    /// Path of the workflow file, for messages.
     pub file: String,
     pub name: Option<String>,
     pub run_name: Option<Text>,
     pub on: Vec<Trigger>,
     pub env: EnvLayer,
     pub defaults: Defaults,
-    /// In the order of the file.
+    /// The jobs in file order.
     pub jobs: Vec<Job>,
-    /// Larger first; 0 unless said.
+    /// Scheduling priority. Higher values run first, and the default is 0.
     pub priority: i32,
     pub concurrency: Option<Concurrency>,
-    /// For jobs that name none of their own.
+    /// The default for jobs that do not set their own `permissions`.
     pub permissions: Option<Permissions>,
-    /// Likewise.
+    /// The default for jobs that do not set their own `cache-mode`.
     pub cache_mode: Option<CacheMode>,
-    /// The commits of its actions, where a lock file lists the pipeline.
+    /// The pinned action commits, if a lock file covers this workflow.
     pub locked: Option<Locked>,
-    /// Its own part of [`Pipeline::weight`].
+    /// This file's contribution to [`Pipeline::weight`].
     pub unfolded_bytes: usize,
 }
 
 impl Pipeline {
-    /// About how long its files would be without aliases, bytes. What it calls counts once, as all
-    /// calls share it. In memory it takes several times that.
+    /// Approximate size in bytes of the workflow's files with YAML aliases expanded. Each called
+    /// workflow counts once, because all calls share it. The size in memory is several times
+    /// larger.
     pub fn weight(&self) -> usize {
         let calls = self.all_jobs().into_iter().filter_map(|job| job.call.as_ref());
         let mut seen = BTreeSet::new();
@@ -46,18 +47,21 @@ impl Pipeline {
         self.unfolded_bytes + calls.map(|call| call.pipeline.unfolded_bytes).sum::<usize>()
     }
 
-    /// What to call it: its name, or the file's.
+    /// The workflow's name, or its file path if it has no name.
     pub fn title(&self) -> &str {
         self.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(&self.file)
     }
 
-    /// The job of this key; keys differ in more than case.
+    /// Looks up a job by its case-insensitive key.
     pub fn job(&self, key: &str) -> Option<&Job> {
         self.jobs.iter().find(|job| job.key.eq_ignore_ascii_case(key))
     }
 
-    /// The callers of a key of the run and its job, each with its part of the key. `deploy:2/push` is a job `push`
-    /// that the third leg of `deploy` calls. The end of a key that was too long names no job.
+    /// Resolves a run-wide job key into the calling jobs and the job itself, each paired with its
+    /// segment of the key.
+    ///
+    /// For example, `deploy:2/push` is the job `push` called by the third leg of `deploy`. If an
+    /// overlong key was truncated, its last segment does not resolve.
     pub(crate) fn way<'k>(&self, key: &'k str) -> impl Iterator<Item = (&'k str, &Job)> {
         let mut within = Some(self);
         key.split('/').map_while(move |part| {
@@ -67,13 +71,15 @@ impl Pipeline {
         })
     }
 
-    /// Whether it is one job for one agent, which is in no concurrency group of its own.
+    /// Whether the workflow consists of a single job without a call, a strategy or a concurrency
+    /// group.
     pub(crate) fn is_one_job(&self) -> bool {
         let [one] = self.jobs.as_slice() else { return false };
         one.call.is_none() && one.strategy == Strategy::default() && one.concurrency.is_none()
     }
 
-    /// Its jobs, and those of the pipelines that they call: each pipeline's once for each call.
+    /// The jobs of this workflow and of all called workflows. A workflow that is called twice is
+    /// listed twice.
     pub fn all_jobs(&self) -> Vec<&Job> {
         let mut all: Vec<&Job> = self.jobs.iter().collect();
         let mut seen = 0;
@@ -86,18 +92,19 @@ impl Pipeline {
         all
     }
 
-    /// The inputs that `event` takes, `workflow_dispatch` or `workflow_call`.
+    /// The inputs declared for `event`, which is `workflow_dispatch` or `workflow_call`.
     pub fn inputs(&self, event: &str) -> &[Input] {
         self.on.iter().find(|trigger| trigger.event == event).map_or(&[], |t| &t.inputs)
     }
 }
 
-/// `concurrency:`. The group's expression may also give an object of these fields.
+/// The `concurrency:` of a workflow or job. The `group` expression may also evaluate to an object
+/// that holds all of these fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Concurrency {
     pub group: Text,
     pub cancel_in_progress: Option<Text>,
-    /// Where it comes to `max`, all who wait stay in line.
+    /// If this evaluates to `max`, all waiting runs or jobs stay queued instead of only the newest.
     pub queue: Option<Text>,
 }
 
@@ -105,17 +112,18 @@ pub struct Concurrency {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Trigger {
     pub event: String,
-    /// `branches`, `paths-ignore`, `types`, `cron` and their kin; `timezone` has one for each `cron`.
+    /// Filters such as `branches`, `paths-ignore`, `types` and `cron`. The `timezone` filter has
+    /// one entry per `cron` entry.
     pub filters: Vec<EventFilter>,
     pub inputs: Vec<Input>,
-    /// `workflow_call` only: names, and whether they are required.
+    /// For `workflow_call`, each secret's name and whether it is required.
     pub secrets: Vec<(String, bool)>,
-    /// `workflow_call` only: what a caller gets to see of the jobs.
+    /// For `workflow_call`, the outputs exposed to the caller.
     pub outputs: Vec<(String, Text)>,
 }
 
 impl Trigger {
-    /// The patterns of its filter of this name.
+    /// The patterns of the filter called `name`.
     pub fn filter(&self, name: &str) -> Option<&[String]> {
         self.filters
             .iter()
@@ -124,14 +132,14 @@ impl Trigger {
     }
 }
 
-/// One filter of a trigger, patterns in order.
+/// One filter of a trigger, with its patterns in file order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
     pub name: String,
     pub patterns: Vec<String>,
 }
 
-/// A declared input.
+/// An input declared by `workflow_dispatch` or `workflow_call`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Input {
     pub name: String,
@@ -139,11 +147,10 @@ pub struct Input {
     pub kind: InputKind,
     pub required: bool,
     pub default: Option<serde_json::Value>,
-    /// Of `choice`.
+    /// The allowed values of a `choice` input.
     pub options: Vec<String>,
 }
 
-/// Type of an input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InputKind {
     #[default]
@@ -154,7 +161,7 @@ pub enum InputKind {
     Environment,
 }
 
-/// `defaults.run`.
+/// The `defaults.run` of a workflow or job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Defaults {
     pub shell: Option<Text>,
@@ -180,48 +187,50 @@ pub struct Job {
     pub priority: Option<i32>,
     pub concurrency: Option<Concurrency>,
     pub spot: Option<Spot>,
-    /// By when the job should have ended, milliseconds from when it could start.
+    /// The time within which the job should finish, measured from when it becomes ready to start.
     pub deadline_ms: Option<u64>,
-    /// How often the job is tried again after a failure of its own.
+    /// How many times the job is retried after it fails through its own fault.
     pub retries: Option<u32>,
     /// Whether the job is declared safe, or unsafe, to run again after its agent is lost.
     pub repeatable: Option<bool>,
-    /// Of another pipeline's jobs. Then it has no steps of its own.
+    /// Set if the job calls a reusable workflow. Such a job has no steps.
     pub call: Option<Call>,
     pub environment: Option<Environment>,
-    /// What it deploys there.
+    /// The release that the job deploys to its environment.
     pub release: Option<Text>,
     pub container: Option<Container>,
-    /// By name. One without a name is an expression that gives them all.
+    /// The service containers by name. An entry with an empty name is an expression that supplies
+    /// all services.
     pub services: Vec<(String, Container)>,
     pub permissions: Option<Permissions>,
     pub cache_mode: Option<CacheMode>,
-    /// How long the job may go on once it is cancelled.
+    /// How long the job may keep running after it is cancelled.
     pub cancel_timeout_minutes: Option<Text>,
     pub line: u32,
     pub column: u32,
 }
 
 impl Job {
-    /// Its own, or else those of its pipeline or caller. These are meant for flaky tests, and repeat no deploy.
+    /// The job's own retry count, or else the default from its workflow or caller. The default is
+    /// meant for flaky tests, so it does not apply to a job with an environment.
     pub(crate) fn retries_or(&self, of_all: Option<u32>) -> Option<u32> {
         self.retries.or(of_all.filter(|_| self.environment.is_none()))
     }
 }
 
-/// `uses:` of a job, and what goes along.
+/// A job's call to a reusable workflow: `uses`, `with` and `secrets`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Call {
-    /// As written.
+    /// The value of `uses`, exactly as written.
     pub workflow: Text,
     pub with: Vec<(String, Text)>,
     pub secrets: CallSecrets,
-    /// What is called. Several jobs may call the same.
+    /// The called workflow, which is shared by all jobs that call it.
     pub pipeline: Arc<Pipeline>,
 }
 
 impl Call {
-    /// Whether a job of it has one, however deep.
+    /// Whether any job in the called workflow has an environment, at any depth.
     pub(crate) fn has_environment(&self) -> bool {
         let (mut open, mut seen) = (vec![&self.pipeline], BTreeSet::new());
         while let Some(pipeline) = open.pop() {
@@ -235,36 +244,37 @@ impl Call {
     }
 }
 
-/// Which secrets the called pipeline sees, besides `GITHUB_TOKEN`.
+/// The secrets that a called workflow receives in addition to `GITHUB_TOKEN`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum CallSecrets {
     #[default]
     None,
-    /// All that the caller sees.
+    /// All of the caller's secrets.
     Inherit,
     Given(Vec<(String, Text)>),
 }
 
-/// `container:`, or one of `services:`. The image's expression may also give an object that has all
-/// of it.
+/// A job's `container:` or one of its `services:`. The `image` expression may also evaluate to an
+/// object that holds all settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Container {
     pub image: Text,
-    /// Without the image.
+    /// All settings except the image.
     pub spec: ContainerSpec,
 }
 
-/// `environment:`. The name's expression may also give an object of these fields.
+/// A job's `environment:`. The `name` expression may also evaluate to an object that holds all of
+/// these fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Environment {
     pub name: Text,
-    /// Known once the steps have run.
+    /// The deployment's URL, which is evaluated after the steps have run.
     pub url: Option<Text>,
-    /// `false`: its rules count, but nothing is recorded as deployed.
+    /// If this evaluates to `false`, the environment's rules apply but no deployment is recorded.
     pub deployment: Option<Text>,
 }
 
-/// One entry of `needs:`, with the spelling of the needed job's own key.
+/// One entry of `needs:`. `key` is normalized to the spelling of the needed job's key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Need {
     pub key: String,
@@ -272,20 +282,22 @@ pub struct Need {
     pub column: u32,
 }
 
-/// `runs-on:`. Each label may be an expression; one that gives an array gives several labels.
+/// A job's `runs-on:`. Each label may be an expression, and an expression that evaluates to an
+/// array supplies several labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunsOn {
     pub labels: Vec<Text>,
     pub group: Option<Text>,
 }
 
-/// `strategy:`.
+/// A job's `strategy:`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Strategy {
     pub matrix: Option<Node>,
     pub fail_fast: Option<Text>,
     pub max_parallel: Option<Text>,
-    /// All of it comes from this one expression, which need not give a matrix.
+    /// Set if a single expression supplies the whole strategy. The result need not contain a
+    /// matrix.
     pub computed: Option<Text>,
 }
 
@@ -294,7 +306,7 @@ impl Strategy {
 }
 
 impl Node {
-    /// The value, if it holds no expression.
+    /// Returns the node's value, or `None` if the node contains an expression.
     pub(crate) fn literal(&self) -> Option<Value> {
         match self {
             Self::Literal(value, _) => Some(Value::from_json(value)),
@@ -313,15 +325,15 @@ impl Node {
     }
 }
 
-/// A value of the file that may hold expressions in any place.
+/// A YAML value that may contain expressions at any depth.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Node {
-    /// Null, a boolean or a number, as YAML reads it.
+    /// A null, boolean or number.
     Literal(serde_json::Value, Text),
     /// A string, with or without `${{ }}`.
     String(Text),
     Sequence(Vec<Node>, Text),
-    /// Keys may hold expressions; `${{ insert }}` stands for the members of its value.
-    /// In the order of the file.
+    /// A mapping in file order. Keys may contain expressions, and `${{ insert }}` expands to the
+    /// members of its value.
     Mapping(Vec<(Text, Node)>, Text),
 }

@@ -1,28 +1,28 @@
-//! What an agent tells back of a job. Additive, as [`crate::job`] is.
+//! The job result that an agent reports. Like [`crate::job`], the format only ever gains fields.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What an attempt left, besides its exit.
+/// Everything that a job attempt produced, apart from its conclusion.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobResult {
-    /// The job's outputs, masked values left out.
+    /// The job's outputs, omitting any that contain masked values.
     pub outputs: BTreeMap<String, String>,
     pub steps: Vec<StepResult>,
     pub annotations: Vec<Annotation>,
-    /// What steps wrote to GITHUB_STEP_SUMMARY, in step order.
+    /// The text that the steps wrote to `GITHUB_STEP_SUMMARY`, in step order.
     pub summary: String,
-    /// Complete logs, one blob per stream, as `HASH/SIZE`.
+    /// The digest (`HASH/SIZE`) of each stream's complete log.
     pub logs: BTreeMap<u32, String>,
-    /// What the job waited for before it had an agent; empty where that took no time.
+    /// The reason why the job waited for an agent. Empty if the job did not wait.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub waited: String,
-    /// Of the JUnit files that it left.
+    /// Test results from the JUnit reports that the job wrote.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tests: Option<Tested>,
-    /// What `environment.url` came to, in a job that succeeded. It may be any text.
+    /// The evaluated `environment.url` of a successful job. The value is not validated as a URL.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub environment_url: String,
     /// Advice for the user on how to fix a failure to set up the job. The advice has its own field
@@ -31,86 +31,89 @@ pub struct JobResult {
     pub hint: String,
 }
 
-/// The tests of an attempt.
+/// A summary of the tests in one job attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tested {
-    /// Names a JSON list of [`TestCase`], as `HASH/SIZE`.
+    /// Digest (`HASH/SIZE`) of a JSON array of [`TestCase`].
     pub cases: String,
     pub passed: u32,
     pub failed: u32,
 }
 
-/// One test of an attempt, however often that ran it. Skipped ones are left out.
+/// The result of one test in a job attempt, combining repeated runs of the test. Skipped tests are
+/// not recorded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TestCase {
-    /// JUnit's `classname`, else the name of its suite.
+    /// The JUnit `classname`, or else the name of the test suite.
     pub suite: String,
     pub name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub file: String,
-    /// Microseconds.
+    /// Duration in microseconds.
     pub us: u64,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
-    /// It passed, when its runner tried it again.
+    /// True if the test passed after the test runner retried it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub rerun: bool,
-    /// Of its failure.
+    /// The failure message.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
-/// What a built-in action spends its time on.
+/// The kind of file transfer that a built-in action performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Moves {
     Fetches,
     Uploads,
-    /// Of a later version.
+    /// A kind added by a later version.
     #[serde(other)]
     Other,
 }
 
-/// The message of a job that a step of this name has failed.
+/// Formats the message of a job that failed because of `step`.
 pub fn failed_by(step: &str, message: &str) -> String {
     format!("step `{step}`: {message}")
 }
 
-/// Begins the line with which a step's log tells the exit code of a process that has failed, as GitHub's runner does.
+/// Prefix of the log line that reports a failed process's exit code. It matches GitHub's runner.
 pub const PROCESS_FAILED: &str = "##[error]Process completed with";
 
-/// How one step ended.
+/// The result of one step.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StepResult {
     pub id: String,
     pub name: String,
-    /// Before `continue-on-error`: success, failure, cancelled or skipped.
+    /// The result before `continue-on-error` is applied: `success`, `failure`, `cancelled` or
+    /// `skipped`.
     pub outcome: String,
-    /// After it.
+    /// The result after `continue-on-error` is applied.
     pub conclusion: String,
-    /// Position among the job's steps; also its log stream.
+    /// The step's position in the job, which is also the number of its log stream.
     pub index: u32,
     #[serde(default)]
     pub exit_code: Option<i32>,
     #[serde(default)]
     pub signal: Option<i32>,
-    /// Of an action with steps: the length of its log, bytes, when the one that failed had ended.
+    /// For a composite action, the length of the log in bytes when the failing inner step finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_at: Option<u64>,
-    /// Declares a cache.
+    /// True if the step has cache settings.
     #[serde(default)]
     pub cacheable: bool,
-    /// Its result came from the cache.
+    /// True if the step's result came from the cache.
     #[serde(default)]
     pub cached: bool,
-    /// Why it did not succeed, or what to know of it.
+    /// The reason for a failure, or an informational note about the step.
     #[serde(default)]
     pub message: String,
-    /// Why a timeout is no failure of the user's.
+    /// The class of the failure, which distinguishes a timeout from a user error.
     #[serde(default)]
     pub failure_class: Option<String>,
-    /// Workspace files that the output of a failed cached step names but its inputs do not.
+    /// For a failed cached step, the workspace files that its output mentions but its `inputs` do
+    /// not cover.
     #[serde(default)]
     pub undeclared: Vec<String>,
     /// Milliseconds since the Unix epoch.
@@ -118,31 +121,31 @@ pub struct StepResult {
     pub started_ms: u64,
     #[serde(default)]
     pub finished_ms: u64,
-    /// Of the REAPI `Action`, of cacheable steps.
+    /// For a cacheable step, the digest of its REAPI `Action`.
     #[serde(default)]
     pub action: String,
-    /// Who wrote the result that came from the cache.
+    /// For a cache hit, where the cached result came from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hit: Option<Hit>,
-    /// It only brings files, or takes them away.
+    /// Set if the step only downloads or uploads files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves: Option<Moves>,
 }
 
-/// Where a result of the cache came from, as the coordinators noted it.
+/// The provenance of a cached step result, as recorded by the coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hit {
-    /// `ROLE/ID`: `agent/NAME`, mostly.
+    /// The identity that wrote the result, as `ROLE/ID`. Usually `agent/NAME`.
     pub writer: String,
     /// Milliseconds since the Unix epoch.
     pub written_ms: u64,
     /// The number of the run that executed the step.
     #[serde(default)]
     pub run: Option<u64>,
-    /// How long that took, milliseconds; 0 where it is not known.
+    /// How long the original execution took, or 0 if unknown.
     #[serde(default)]
     pub took_ms: u64,
-    /// The step waited while that run executed it.
+    /// True if this step waited for the other run to finish executing the same step.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
 }
@@ -150,7 +153,7 @@ pub struct Hit {
 /// An `::error::`, `::warning::` or `::notice::`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Annotation {
-    /// error, warning or notice.
+    /// `error`, `warning` or `notice`.
     pub level: String,
     pub message: String,
     #[serde(default)]
@@ -161,13 +164,16 @@ pub struct Annotation {
     pub line: Option<u32>,
     #[serde(default)]
     pub column: Option<u32>,
-    /// Position of the step.
+    /// The index of the step that created the annotation.
     #[serde(default)]
     pub step: u32,
 }
 
-/// Adds an annotation to at most `max` others. Where there is no room, an error takes that of the last
-/// warning or notice: a build warns for long before it fails. `level`: [`Annotation::level`].
+/// Appends an annotation to a list of at most `max`. `level` returns an item's
+/// [`Annotation::level`].
+///
+/// If the list is full, an error replaces the last warning or notice, because builds often emit
+/// many warnings before they fail.
 pub fn add_annotation<T>(all: &mut Vec<T>, new: T, max: usize, level: fn(&T) -> &str) {
     if all.len() >= max
         && level(&new) == "error"

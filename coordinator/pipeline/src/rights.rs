@@ -1,11 +1,12 @@
-//! What a job may do with its token and with the cache of actions.
+//! A job's token permissions (`permissions:`) and its access to the `actions/cache` store
+//! (`cache-mode:`).
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// How far a permission goes.
+/// The access level for one permission scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     #[default]
@@ -26,10 +27,10 @@ impl Level {
     }
 }
 
-/// The scope of identity tokens. Nobody has it unless a pipeline says so.
+/// The scope for OIDC identity tokens, which is granted only if a workflow requests it.
 pub(crate) const ID_TOKEN: &str = "id-token";
 
-/// Every scope of a token, and the levels that it knows.
+/// Every permission scope, with the levels that it supports.
 pub(crate) const SCOPES: &[(&str, &[Level])] = &[
     ("actions", ANY),
     ("artifact-metadata", ANY),
@@ -55,14 +56,15 @@ pub(crate) const SCOPES: &[(&str, &[Level])] = &[
 
 const ANY: &[Level] = &[Read, Write, No];
 
-/// `permissions:`. A scope that is not named may do nothing.
+/// The `permissions:` of a workflow or job. Unlisted scopes get no access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
     levels: BTreeMap<&'static str, Level>,
 }
 
 impl Permissions {
-    /// `read-all` and `write-all`: in every scope the most that it knows up to this level.
+    /// Implements `read-all` and `write-all`. Each scope gets its highest supported level up to
+    /// `level`.
     pub(crate) fn all(level: Level) -> Self {
         let levels = SCOPES.iter().map(|(scope, known)| {
             let most = known.iter().copied().filter(|known| *known <= level).max();
@@ -79,27 +81,27 @@ impl Permissions {
         self.levels.get(scope).copied().unwrap_or_default()
     }
 
-    /// Scopes that may do something.
+    /// Iterates over the scopes that have any access.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, Level)> {
         let given = self.levels.iter().filter(|(_, level)| **level > Level::None);
         given.map(|(scope, level)| (*scope, *level))
     }
 
-    /// What it wants and `allowed` does not give: the scope, what is wanted, what is given.
+    /// Lists the scopes in which `self` exceeds `allowed`, as `(scope, requested, allowed)`.
     pub(crate) fn beyond(&self, allowed: &Self) -> Vec<(&'static str, Level, Level)> {
         let wanted = self.iter().map(|(scope, level)| (scope, level, allowed.level(scope)));
         wanted.filter(|(_, wanted, given)| wanted > given).collect()
     }
 }
 
-/// `cache-mode:`, what a job may do with the cache of actions.
+/// A job's access to the `actions/cache` store, from `cache-mode:`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CacheMode {
     None,
     Read,
     WriteOnly,
-    /// And read.
+    /// Both read and write access.
     Write,
 }
 
@@ -123,7 +125,7 @@ impl CacheMode {
         matches!(self, Self::Write | Self::WriteOnly)
     }
 
-    /// What both allow.
+    /// The access that both modes allow.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         match (self.reads() && other.reads(), self.writes() && other.writes()) {

@@ -1,4 +1,4 @@
-//! Which secrets the jobs of called pipelines see.
+//! Determines which of a run's secrets a job receives, including through reusable workflow calls.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,20 @@ use crate::expression::{Contexts, Nothing, Value, interpolate};
 use crate::job::JobSpec;
 
 impl JobSpec {
-    /// Whether [`JobSpec::visible_secrets`] may have a use for the run's secret of this name.
+    /// Whether [`JobSpec::visible_secrets`] may need the run's secret called `name`.
     pub fn may_read(&self, name: &str) -> bool {
         let is_named =
             self.reads_secrets.as_ref().is_none_or(|it| it.contains(&name.to_lowercase()));
         is_named || is_implicit(name) || !self.secrets.is_empty()
     }
 
-    /// Of the run's secrets those that the job may see and names, under the names that it knows.
+    /// Returns the run's secrets that the job both may access and refers to, under the names that
+    /// its callers gave them.
     ///
     /// # Errors
     ///
-    /// An expression that a caller gives has no value; says where, and no secret.
+    /// Fails if a caller's `secrets` expression cannot be evaluated. The message has the position
+    /// but no secret value.
     pub fn visible_secrets(
         &self,
         run: &BTreeMap<String, String>,
@@ -34,13 +36,13 @@ impl JobSpec {
             let mut inner = visible.clone();
             inner.retain(|name, _| is_implicit(name));
             for (name, text) in &scope.secrets {
-                // What an expression says of itself may hold a secret.
+                // Discard the expression's error message, which may contain a secret.
                 let value = interpolate(&text.value, &contexts, &Nothing).map_err(|_| {
                     let (file, line, column) = (&scope.file, text.line, text.column);
                     format!("{file}:{line}:{column}: cannot evaluate secret `{name}`")
                 })?;
                 let value = value.to_text();
-                // An empty secret is none, as on GitHub.
+                // An empty secret counts as unset, as on GitHub.
                 if !value.is_empty() {
                     inner.insert(name.clone(), value);
                 }

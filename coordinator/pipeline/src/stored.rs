@@ -1,5 +1,7 @@
-//! A job's spec as it is stored: what many specs have alike, and is large, is a blob of its own.
-//! So an event of a MiB is there once, and not in each of ten thousand legs.
+//! The storage format of a job spec.
+//!
+//! Large values that many specs share are stored as separate blobs. A 1 MiB event payload is
+//! therefore stored once, and not in each of ten thousand matrix legs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,13 +11,13 @@ use steading_model::{Digest, ParseDigestError};
 
 use crate::job::JobSpec;
 
-/// Names the member of the document that says which blobs belong where.
+/// The JSON member that maps locations in the spec to the blobs that belong there.
 const PARTS: &str = "parts";
 
-/// Where a spec has `github` and its like.
+/// JSON pointer to the spec's contexts, such as `github`.
 const CONTEXTS: &str = "/contexts";
 
-/// Why a spec cannot be read.
+/// An error in reading or assembling a stored job spec.
 #[derive(Debug, thiserror::Error)]
 pub enum StoredSpecError {
     #[error("invalid job spec")]
@@ -30,17 +32,18 @@ pub enum StoredSpecError {
     Place(String),
 }
 
-/// A value that many specs have.
+/// A value that is shared by several specs.
 #[derive(Clone, Debug)]
 pub(crate) enum Shared {
-    /// As JSON.
+    /// Serialized JSON that is copied into each spec.
     Small(Arc<[u8]>),
-    /// A blob of its own.
+    /// The digest of a separately stored blob.
     Part(Digest),
 }
 
 impl Shared {
-    /// `github` as the legs of this job have it. A blob is all jobs': who reads it says which.
+    /// Sets `github.job` in an inline `github` context. A blob is shared by all jobs, so its reader
+    /// sets `github.job` instead.
     pub(crate) fn naming_job(self, key: &str) -> serde_json::Result<Self> {
         let Self::Small(json) = &self else { return Ok(self) };
         let mut github = serde_json::from_slice(json)?;
@@ -49,12 +52,13 @@ impl Shared {
     }
 }
 
-/// The document, of which parts may still be missing.
+/// The JSON document of a job spec, whose separately stored parts may still need to be filled in.
 #[derive(Debug)]
 pub struct StoredSpec(Value);
 
 impl StoredSpec {
-    /// Makes the document of a spec. Each part has its place, a JSON pointer.
+    /// Serializes a spec. Each shared value in `parts` is paired with the JSON pointer to its
+    /// location.
     pub(crate) fn write(
         spec: &JobSpec,
         parts: &[(String, Shared)],
@@ -63,7 +67,8 @@ impl StoredSpec {
         let (mut elsewhere, mut members) = (Map::new(), BTreeMap::new());
         for (at, part) in parts {
             match (part, at.rsplit_once('/')) {
-                // Steps and event above all: they stay as they were written.
+                // Copy large members such as the steps and the event verbatim, without parsing them
+                // again.
                 (Shared::Small(json), Some(("" | CONTEXTS, _))) => {
                     document.put(at, Value::Null)?;
                     members.insert(at.as_str(), &**json);
@@ -82,20 +87,21 @@ impl StoredSpec {
         Ok(bytes)
     }
 
-    /// Reads the document.
+    /// Parses the stored document.
     ///
     /// # Errors
     ///
-    /// It is no JSON.
+    /// Fails if `bytes` is not JSON.
     pub fn read(bytes: &[u8]) -> Result<Self, StoredSpecError> {
         Ok(Self(serde_json::from_slice(bytes)?))
     }
 
-    /// The blobs that belong into it, each with the place that [`StoredSpec::fill`] wants.
+    /// Lists the blobs that the spec refers to, each with the location to pass to
+    /// [`StoredSpec::fill`].
     ///
     /// # Errors
     ///
-    /// One is not named by a digest.
+    /// Fails if a digest is malformed.
     pub fn parts(&self) -> Result<Vec<(String, Digest)>, StoredSpecError> {
         let parts = self.0.get(PARTS).and_then(Value::as_object).into_iter().flatten();
         let parts = parts.map(|(place, digest)| {
@@ -106,22 +112,22 @@ impl StoredSpec {
         parts.collect()
     }
 
-    /// Puts a blob where it belongs.
+    /// Inserts a blob's content at its location in the spec.
     ///
     /// # Errors
     ///
-    /// It is no JSON, or there is no such place.
+    /// Fails if the blob is not JSON or the location does not exist.
     pub fn fill(&mut self, place: &str, blob: &[u8]) -> Result<(), StoredSpecError> {
         self.put(place, serde_json::from_slice(blob)?)
     }
 
-    /// The spec, once all parts are there.
+    /// Converts the document into a `JobSpec`. All parts must have been filled in.
     ///
     /// # Errors
     ///
-    /// It is none.
+    /// Fails if the document is not a valid job spec.
     pub fn spec(mut self) -> Result<JobSpec, StoredSpecError> {
-        // Most of the document, which stays as it is and need not be copied.
+        // The contexts are most of the document, so move them out instead of copying them.
         let mut contexts = self.0.get_mut("contexts").map(Value::take).unwrap_or_default();
         if let Some(github) = contexts.get_mut("github") {
             name_job(github, self.0.get("key").cloned().unwrap_or_default());
@@ -141,14 +147,15 @@ impl StoredSpec {
     }
 }
 
-/// `github.job`, which is not the same for all whose `github` is.
+/// Sets `github.job`, the one member that differs between jobs that share a `github` context.
 fn name_job(github: &mut Value, key: Value) {
     if let Value::Object(github) = github {
         github.insert("job".to_owned(), key);
     }
 }
 
-/// Writes the object at this pointer, with the members that are JSON already as they are.
+/// Serializes the object at the JSON pointer `at`, copying the already serialized members in
+/// `written` verbatim.
 fn write_object(
     (object, at): (&Value, &str),
     written: &BTreeMap<&str, &[u8]>,

@@ -8,54 +8,58 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// Whether the name ends as a workflow's file does. One of another repository does not: it ends in `@REF`.
+/// Whether `name` ends in `.yml` or `.yaml`. A reference to a workflow in another repository does
+/// not, because it ends in `@REF`.
 pub fn is_yaml(name: &str) -> bool {
     name.ends_with(".yml") || name.ends_with(".yaml")
 }
 
-/// The action that a step uses. Parsed from the text of `uses:`, which is what a job carries.
+/// The action that a step uses, parsed from the text of `uses:`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActionReference {
-    /// Part of the agent, which runs it instead of the original.
+    /// A built-in action, which the agent runs in place of the original.
     Native {
         action: NativeAction,
         original: RemoteAction,
     },
     Remote(RemoteAction),
-    /// `./path`: below the workspace, read when the step runs. Empty: the workspace itself.
+    /// `./path`: an action in the workspace, read when the step runs. An empty path is the
+    /// workspace root.
     Local {
         path: String,
     },
-    /// `$/path`: in the repository and commit of the file that says it. Empty: its root.
+    /// `$/path`: an action in the same repository and commit as the file that refers to it. An
+    /// empty path is the repository root.
     SameRepository {
         path: String,
     },
-    /// `docker://IMAGE`.
+    /// `docker://IMAGE`: a container image.
     Docker {
         image: String,
     },
 }
 
-/// Whose names those are that name no server.
+/// The server for action references that do not name one.
 pub const GITHUB: &str = "https://github.com";
 
-/// `[SERVER/]OWNER/REPO[/PATH]@REF`. Every part but the server is safe as a name of folders.
+/// A reference of the form `[SERVER/]OWNER/REPO[/PATH]@REF`. Every part except the server is safe
+/// to use in a directory path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteAction {
-    /// `https://HOST[:PORT]` in lower case, as Forgejo and Gitea allow; mostly empty.
+    /// The lowercase `https://HOST[:PORT]` prefix that Forgejo and Gitea allow. Usually empty.
     pub server: String,
     pub owner: String,
     pub repo: String,
-    /// Folder of the action in its repository; empty for the root.
+    /// The action's directory in its repository. Empty for the root.
     pub path: String,
     /// A branch, a tag or a commit.
     pub reference: String,
 }
 
-/// Commits, by [`RemoteAction::locked_name`].
+/// The commits pinned by a lock file, keyed by [`RemoteAction::locked_name`].
 pub type Locked = BTreeMap<String, String>;
 
-/// An action that is part of the agent.
+/// An action that is built into the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NativeAction {
     Checkout,
@@ -88,12 +92,12 @@ impl NativeAction {
         Self::Rollout,
     ];
 
-    /// Whether every agent has it, also of release 0.1.
+    /// Whether every agent implements this action, including agents of release 0.1.
     pub const fn is_in_all(self) -> bool {
         matches!(self, Self::Checkout | Self::UploadArtifact | Self::DownloadArtifact)
     }
 
-    /// `OWNER/REPO[/PATH]` of the original.
+    /// The `OWNER/REPO[/PATH]` by which workflows refer to the action.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Checkout => "actions/checkout",
@@ -116,13 +120,14 @@ impl NativeAction {
         let name = format!("{owner}/{repo}/{path}");
         let name = name.trim_end_matches('/');
         let native = Self::ALL.into_iter().find(|native| native.name().eq_ignore_ascii_case(name));
-        // Who names a server wants what is there.
+        // A reference with an explicit server always means the action on that server.
         native.filter(|_| remote.server.is_empty())
     }
 }
 
 impl RemoteAction {
-    /// What `$/` means in a workflow of the run's own source. No text parses to it, and its parts name no folders.
+    /// The repository that `$/` refers to in a workflow from the run's own source. The parser never
+    /// produces this value, and its parts must not be used as directory names.
     pub fn source(repository: &str, commit: &str) -> Self {
         let (owner, repo) = repository.split_once('/').unwrap_or(("", repository));
         let [server, owner, repo, path, reference] =
@@ -130,17 +135,18 @@ impl RemoteAction {
         Self { server, owner, repo, path, reference }
     }
 
-    /// Whether it is in that.
+    /// Whether the action is in the run's own source.
     pub fn is_of_source(&self) -> bool {
         self.server == "$"
     }
 
-    /// Whether the reference is a whole commit, which nobody can move.
+    /// Whether the reference is a full commit SHA, which cannot be moved like a tag.
     pub fn is_pinned(&self) -> bool {
         steading_model::is_commit(&self.reference)
     }
 
-    /// What its repository is called at this reference, in a lock file and in a run's memory.
+    /// The repository and ref, in the form used as a key in lock files and in a run's record of
+    /// resolved actions.
     pub fn locked_name(&self) -> String {
         let Self { server, owner, repo, reference, .. } = self;
         let name = format!("{server}/{owner}/{repo}").to_lowercase();
@@ -162,7 +168,7 @@ impl fmt::Display for RemoteAction {
     }
 }
 
-/// Why a text names no action.
+/// The reason why a string is not a valid action reference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseActionReferenceError {
     #[error("invalid action reference `{0}`")]
@@ -178,7 +184,7 @@ pub enum ParseActionReferenceError {
 }
 
 impl ParseActionReferenceError {
-    /// What would be right.
+    /// A hint that describes the expected form.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Shape(_) | Self::Repository(_) | Self::Path(_) => {
@@ -208,7 +214,7 @@ impl FromStr for ActionReference {
         if let Some(path) = text.strip_prefix("$/") {
             return Ok(Self::SameRepository { path: inner_path(path)? });
         }
-        // Ours have no versions but the agent's.
+        // Steading's own actions need no version, because they are versioned with the agent.
         let is_ours =
             text.starts_with("steading/") && NativeAction::ALL.iter().any(|it| it.name() == text);
         let remote: RemoteAction =
@@ -256,7 +262,7 @@ impl FromStr for RemoteAction {
     }
 }
 
-/// `https://HOST[:PORT]` where a name begins so, and the rest.
+/// Splits a leading `https://HOST[:PORT]`, if any, from the rest of the name.
 fn split_server(name: &str) -> (&str, &str) {
     let behind = name.strip_prefix("https://").or_else(|| name.strip_prefix("http://"));
     let is_of_host = |c: char| c.is_ascii_alphanumeric() || ".-:".contains(c);
@@ -266,7 +272,7 @@ fn split_server(name: &str) -> (&str, &str) {
     }
 }
 
-/// The names of a path, in either system's spelling.
+/// Splits a path at `/` and `\`, dropping empty and `.` components.
 fn folders(path: &str) -> Vec<&str> {
     path.split(['/', '\\']).filter(|part| !part.is_empty() && *part != ".").collect()
 }
@@ -279,14 +285,15 @@ fn inner_path(path: &str) -> Result<String, ParseActionReferenceError> {
     Ok(parts.join("/"))
 }
 
-/// A name for a folder, and no option of a command line. Nothing that a server could undo: it would
-/// lead to other repositories than those that an agent may use.
+/// Whether `name` is safe as a directory name and cannot be mistaken for a command-line option. URL
+/// metacharacters are rejected, because a server could decode them into a repository that the agent
+/// may not use.
 fn is_repository_name(name: &str) -> bool {
     let is_plain = |c: char| !c.is_control() && !"%?#".contains(c);
     name.chars().all(is_plain) && !name.starts_with('-') && name.chars().any(|c| c != '.')
 }
 
-/// What git takes as a name, and no option of its command line.
+/// Whether `name` is a valid Git ref that cannot be mistaken for a command-line option.
 fn is_git_reference(name: &str) -> bool {
     let bad = |c: char| c.is_control() || c.is_whitespace() || "~^:?*[\\".contains(c);
     !name.chars().any(bad)

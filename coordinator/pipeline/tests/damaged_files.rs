@@ -1,8 +1,8 @@
-//! Files that nobody would write: parsed and planned to their end, they never panic, and take
-//! no more time and memory than any other.
+//! Fuzzes the parser and planner with randomly damaged workflows, which must never cause a panic or
+//! excessive use of time or memory.
 //!
-//! A few thousand by fixed seeds; `STEADING_FUZZ_S` goes on with others for so many seconds, and
-//! `STEADING_FUZZ_FROM` begins with another one.
+//! By default, the test runs a few thousand fixed seeds. `STEADING_FUZZ_S` keeps it running with
+//! further seeds for that many seconds, and `STEADING_FUZZ_FROM` sets the first seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,14 +15,14 @@ use steading_pipeline::{
     run_group,
 };
 
-/// Files of the short run.
+/// The number of files in the default run.
 const FILES: u64 = 3_000;
 
-/// Longest that one file may take, in the long run alone: a test must not depend on how fast
-/// the machine is.
+/// Time limit per file. It applies only with `STEADING_FUZZ_S`, so that the default run does not
+/// depend on the machine's speed.
 const FILE_S_MAX: u64 = 20;
 
-/// Most plans of one file.
+/// Maximum number of planning rounds per file.
 const PLANS_MAX: usize = 6;
 
 const PATH: &str = ".github/workflows/called.yml";
@@ -92,7 +92,7 @@ jobs:
 ",
 ];
 
-/// Put where something else was.
+/// Unusual values that replace parts of a file.
 const ODD: [&str; 40] = [
     "",
     "~",
@@ -162,7 +162,7 @@ fn damaged_files_are_refused_or_planned_to_their_end() {
     assert!(planned > FILES / 100, "nearly all are refused: the damage is too great");
 }
 
-/// Whether the file was good enough to be planned.
+/// Parses and plans one damaged workflow. Returns false if the parser rejected it.
 fn play(dice: &mut Dice) -> bool {
     let seed = dice.below(2);
     let [file, called] = [SEEDS[seed], SEEDS[2]].map(|text| damaged(text, dice));
@@ -226,7 +226,7 @@ fn play(dice: &mut Dice) -> bool {
     true
 }
 
-/// The text with a few words or lines cut, doubled, moved or replaced.
+/// Randomly deletes, duplicates, copies or replaces a few words or lines.
 fn damaged(text: &str, dice: &mut Dice) -> String {
     let mut text = text.to_owned();
     for _ in 0..dice.below(5) {
@@ -251,7 +251,7 @@ fn damaged(text: &str, dice: &mut Dice) -> String {
     text
 }
 
-/// Numbers by a seed, the same everywhere.
+/// A seeded random number generator that gives the same sequence on every platform.
 struct Dice(u64);
 
 impl Dice {

@@ -1,4 +1,5 @@
-//! The expression cases that others wrote, kind for kind and value for value.
+//! Runs a third-party corpus of expression test cases, and compares the type and value of each
+//! result.
 
 use std::fs;
 use std::path::PathBuf;
@@ -40,7 +41,7 @@ fn same_value(value: &Value, wanted: &Json) -> bool {
     wanted["kind"] == value.kind() && same_json(&value.to_json(), &wanted["value"])
 }
 
-/// As JSON, but 1 and 1.0 are one number.
+/// Compares JSON values, treating 1 and 1.0 as equal.
 fn same_json(left: &Json, right: &Json) -> bool {
     match (left, right) {
         (Json::Number(left), Json::Number(right)) => left.as_f64() == right.as_f64(),
@@ -55,7 +56,7 @@ fn same_json(left: &Json, right: &Json) -> bool {
     }
 }
 
-/// The corpus leaves the ends of some messages away.
+/// Compares by prefix, because the corpus truncates some error messages.
 fn same_error(error: &ExpressionError, wanted: &Json) -> bool {
     let message = wanted["value"].as_str().unwrap_or("-");
     wanted["kind"] == error.kind.as_str() && error.to_string().starts_with(message)
@@ -86,7 +87,7 @@ fn corpora() -> Option<PathBuf> {
     std::env::var("STEADING_CORPORA").ok().map(PathBuf::from)
 }
 
-/// No status, no files.
+/// A host that always reports success and has no files.
 struct Quiet;
 
 impl World for Quiet {

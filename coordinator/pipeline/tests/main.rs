@@ -1,4 +1,5 @@
-//! Tests of the language of pipelines, in one program: each would be linked by itself.
+//! Integration tests of the workflow language. They share one binary to avoid linking each file
+//! separately.
 
 mod cases;
 mod damaged_files;

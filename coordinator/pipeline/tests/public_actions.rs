@@ -1,6 +1,6 @@
-//! The `action.yml` of actions that people use: read whole.
+//! Checks that the `action.yml` files of popular public actions parse.
 //!
-//! `STEADING_ACTIONS` names a folder of such files, whatever they are called.
+//! `STEADING_ACTIONS` names a directory of such files. Their file names do not matter.
 
 use std::fs;
 use std::path::PathBuf;

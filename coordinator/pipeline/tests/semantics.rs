@@ -1,4 +1,5 @@
-//! What workflows rely on when they are planned: `ops/docs/compatibility.md` names these tests.
+//! Tests planning behaviour that workflows written for GitHub rely on. The compatibility guide
+//! refers to these tests by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The workflows that GitHub offers to start from: read, and planned for the event they wait for.
+//! Checks that GitHub's starter workflows parse, and can be planned for each of their triggers.
 //!
 //! `STEADING_STARTER_WORKFLOWS` names a checkout of actions/starter-workflows.
 
@@ -11,10 +11,10 @@ use steading_pipeline::{Pipeline, Site, Submission, Verdict, parse, plan};
 
 const FOLDERS: &[&str] = &["automation", "ci", "code-scanning", "deployments", "pages"];
 
-/// Of a hundred workflows, how many have to be good.
+/// The percentage of workflows that must pass.
 const GOOD_PERCENT: usize = 85;
 
-/// What GitHub writes in place of the templates' placeholders.
+/// The values that GitHub substitutes for the templates' placeholders.
 const PLACEHOLDERS: &[(&str, &str)] = &[
     ("$default-branch", "main"),
     ("$protected-branches", "main"),
@@ -51,7 +51,8 @@ fn nearly_every_starter_workflow_is_read_and_planned() {
     assert!(good * 100 >= files.len() * GOOD_PERCENT, "only {good} of {}", files.len());
 }
 
-/// Why the workflow cannot run, without its place.
+/// Parses and plans a workflow. A parse error is returned without its position, so that equal
+/// errors can be grouped.
 fn check(name: &str, text: &str) -> Result<(), String> {
     let parsed = parse(name, text.as_bytes(), None).map_err(|errors| {
         let mut errors = errors.iter().filter(|error| !error.warning);

@@ -1,5 +1,5 @@
-//! The workflow files that others wrote: accepted or refused as they say, and
-//! the parts that the model keeps are the same.
+//! Runs the test corpus of a reference workflow parser. Each file must be accepted or rejected as
+//! the corpus expects, and the parsed jobs and steps must match.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,21 +11,21 @@ use steading_pipeline::expression::{Contexts, Status, World, interpolate};
 use steading_pipeline::job::StepKind;
 use steading_pipeline::{Called, Job, Permissions, Pipeline, parse_with};
 
-/// Options of the other reader that make it refuse what is good here.
+/// Options of the reference parser that make it reject workflows which Steading accepts.
 const OTHER_OPTIONS: &[&str] = &[
     "max-depth",
     "max-result-size",
     "max-file-size",
     "max-job-limit",
     "max-nested-reusable-workflows-depth",
-    // A repository's setting: what jobs may that say nothing.
+    // A repository setting for the default token permissions.
     "permissions-policy: LimitedRead",
 ];
 
-/// What a file came to.
+/// The result of checking one corpus file.
 enum Outcome {
     Pass,
-    /// Something that is not built, or an option of the other reader.
+    /// The file uses an unsupported feature or an option of the reference parser.
     OutOfScope(String),
     Fail(String),
 }
@@ -93,7 +93,7 @@ fn check(name: &str, text: &str) -> Outcome {
     }
 }
 
-/// Where we accept what the other reader refuses on purpose.
+/// Classifies a file that Steading accepts but the reference parser rejects.
 fn accepted(errors: &Json) -> Outcome {
     let message = errors[0]["Message"].as_str().unwrap_or_default();
     if message.contains("Anchors are not currently supported") {
@@ -102,8 +102,8 @@ fn accepted(errors: &Json) -> Outcome {
     Outcome::Fail(format!("accepted, want {errors}"))
 }
 
-/// Jobs, needs, permissions, steps with their ids, scripts and actions, and the same of what is
-/// called. `given`: what a caller's token may do.
+/// Compares jobs, needs, permissions and steps with the expected result, recursing into called
+/// workflows. `given` holds the caller's token permissions.
 fn differences(
     pipeline: &Pipeline,
     expected: &Json,
@@ -125,7 +125,8 @@ fn differences(
             return Some(format!("`{}` needs {needs:?}, want {}", job.key, wanted["needs"]));
         }
         let given = job.permissions.as_ref().or(pipeline.permissions.as_ref()).or(given);
-        // Of a call the other reader tells what is asked for at the top of what is called.
+        // For a calling job, the reference parser reports the called workflow's top-level
+        // permissions.
         let called = job.call.as_ref().and_then(|call| call.pipeline.permissions.as_ref());
         if let Some(why) = other_permissions(job, called.or(given), &wanted["permissions"]) {
             return Some(why);
@@ -161,7 +162,7 @@ fn differences(
             if wanted["background"].as_bool().unwrap_or(false) != step.background {
                 return Some(format!("`{}` in the background: {}", step.id, step.background));
             }
-            // An expression is written as its own form there, or as the constant that it is.
+            // The corpus records an expression either in its own syntax or as its constant value.
             let text = match interpolate(text, &Contexts::new(), &Quiet) {
                 Ok(value) => value.to_text(),
                 Err(_) => text.clone(),
@@ -174,12 +175,12 @@ fn differences(
     None
 }
 
-/// A value, without the place that some files give with it.
+/// Unwraps a value that some corpus files store together with its source position.
 fn literal(value: &Json) -> &Json {
     value.get("lit").unwrap_or(value)
 }
 
-/// Scopes that the other reader has not heard of are left aside.
+/// Compares a job's permissions, ignoring scopes that the reference parser does not list.
 fn other_permissions(job: &Job, given: Option<&Permissions>, wanted: &Json) -> Option<String> {
     for (scope, level) in wanted.as_object().into_iter().flatten() {
         let ours = given.map_or("nothing", |given| given.level(scope).as_str());
@@ -204,7 +205,7 @@ fn corpora() -> Option<PathBuf> {
     std::env::var("STEADING_CORPORA").ok().map(PathBuf::from)
 }
 
-/// No status, no files.
+/// A host that always reports success and has no files.
 struct Quiet;
 
 impl World for Quiet {

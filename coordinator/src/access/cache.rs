@@ -56,10 +56,11 @@ use crate::auth::Caller;
 use crate::intake::documents::Documents;
 use crate::replica::Replica;
 
-/// Projects that are looked into for a client that names none: those of its newest runs.
+/// Maximum number of projects searched for a client that sends no instance name. The projects of
+/// the newest runs are chosen.
 const UNNAMED_SPACES_MAX: usize = 8;
 
-/// The cache services' rights, by the state of this replica.
+/// Authorizes cache requests against this replica's state.
 #[derive(Debug)]
 pub(crate) struct CacheAccess(pub(crate) Replica, pub(crate) Arc<Documents>);
 
@@ -73,7 +74,8 @@ impl Access for CacheAccess {
     ) -> Result<Vec<Space>, Status> {
         let caller = caller(sender)?;
         if instance.is_empty() && caller.agent().is_some() && has_projects(&self.0.view()) {
-            // Nothing tells that its newest lease is not known here yet.
+            // Catch up with the leader first. Without an instance name, this replica cannot detect
+            // that it has not yet applied the agent's newest lease.
             return spaces(&*self.current().await?, caller, instance, wish);
         }
         self.decide(|state| spaces(state, caller, instance, wish)).await
@@ -129,7 +131,7 @@ impl Access for CacheAccess {
 }
 
 impl CacheAccess {
-    /// The scopes of a job's tool, with its agent and its run.
+    /// Returns the cache scopes for a build tool that runs in a job, with the job's agent and run.
     async fn of_job(
         &self,
         caller: &Caller,
@@ -144,7 +146,8 @@ impl CacheAccess {
         Ok((of.scopes(&state, run, &self.1).await?, agent.to_owned(), run.id))
     }
 
-    /// A yes by what is known here; a no by all that was acknowledged.
+    /// Evaluates `by` on the local state. If access is denied, catches up with the leader and
+    /// evaluates it again, so that replication lag never causes a denial.
     async fn decide<T>(&self, by: impl Fn(&State) -> Result<T, Status>) -> Result<T, Status> {
         if let Ok(granted) = by(&self.0.view()) {
             return Ok(granted);
@@ -162,8 +165,9 @@ impl CacheAccess {
     }
 }
 
-/// Under which name a run claims an action whose result it is to write in the scope `wanted`, its own
-/// if that is empty. None: it writes nothing there.
+/// Returns the scope name under which `run` claims an action whose result belongs in the scope
+/// `wanted`. An empty `wanted` means the run's own scope. Returns `None` if the run may not write
+/// to `wanted`.
 pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<ProjectName> {
     let own = run.scope();
     if wanted.is_empty() || wanted == own.as_str() {
@@ -174,8 +178,9 @@ pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<P
     (wanted == trusted.as_str()).then_some(trusted)
 }
 
-/// Whether what the caller names may be taken from the undivided space, where programs of an earlier
-/// version put it: they may read everything anyway.
+/// Whether blobs that the caller refers to may be copied from the legacy shared namespace, where
+/// older clients upload them. This requires `run` in all projects, and such a caller can read every
+/// blob anyway.
 pub(crate) fn may_bring_along(state: &State, caller: &Caller) -> bool {
     rights(state, caller, ANY).is_some_and(|it| it.right >= Right::Run)
 }
@@ -201,9 +206,12 @@ fn spaces(
     Ok(vec![named(state, caller, instance, right)?.space])
 }
 
-/// Programs from before projects name no instance. An agent means those in which it has leases. A
-/// client puts blobs into the undivided space, from where `Submit` takes them, and reads there and in
-/// the projects of the newest runs that it sees.
+/// Chooses the cache namespaces for a request without an instance name, as sent by versions that
+/// predate projects.
+///
+/// An agent gets the namespaces of the runs in which it holds leases. A client writes to the legacy
+/// shared namespace, from which `Submit` copies the blobs. A client reads from that namespace and
+/// from the projects of the newest runs that the client may read.
 fn unnamed(state: &State, caller: &Caller, wish: Wish) -> Result<Vec<Space>, Status> {
     let mut spaces = Vec::new();
     if caller.agent().is_some() {
@@ -242,11 +250,12 @@ fn reads(state: &State, caller: &Caller, instance: &str) -> Result<Scope, Status
             let mut scopes = run.tenancy.iter().map(|it| it.trusted_scope()).chain([run.scope()]);
             scopes.any(|scope| scope.as_str() == instance)
         };
-        // The largest: a project's before that of an old run which is called like it.
+        // Taking the maximum prefers a project's namespace to that of a legacy run with the same
+        // scope name.
         let space = leased(state, caller).filter(reads).map(NewRun::space).max();
         return space.map(scope).ok_or_else(not_found);
     }
-    // An agent on this machine has no name but that of who operates the farm.
+    // An agent on this machine has no identity of its own and calls as the local admin.
     let is_old = |run: &NewRun| run.tenancy.is_none() && run.request.project.as_str() == instance;
     let is_undivided = !has_projects(state)
         || caller.is_local() && leased(state, caller).any(is_old)
@@ -290,7 +299,8 @@ fn writes(
     }
 }
 
-/// A tool's entries, where no cached step looks.
+/// Authorizes a build tool to write an action result. Build tools write to separate scopes that
+/// cached steps never read.
 fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<Writing, Status> {
     let scope = named(state, caller, instance, Right::Run)?;
     let vouches = || {
@@ -313,7 +323,7 @@ fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<Wri
     Ok(Writing::of_tool(scope, caller.to_string(), None))
 }
 
-/// Below which scope of a project it is, and which tool's.
+/// Splits a build tool's scope into the parent scope within the project and the tool name.
 fn of_tool(scope: &Scope) -> Option<(&str, &str)> {
     scope.space.project().and_then(|_| tools::split(numbered(&scope.name)?.1))
 }
@@ -327,7 +337,7 @@ fn not_claimed() -> Status {
 
 /// # Errors
 ///
-/// PERMISSION_DENIED where nothing that this agent writes is believed.
+/// PERMISSION_DENIED if the agent is quarantined.
 pub(crate) fn check_quarantine(state: &State, agent: &str) -> Result<(), Status> {
     match state.quarantine(agent) {
         None => Ok(()),
@@ -338,8 +348,8 @@ pub(crate) fn check_quarantine(state: &State, agent: &str) -> Result<(), Status>
     }
 }
 
-/// What a name means to who is no agent. Of the projects that it may begin with the longest counts
-/// which the caller sees: names from before may hold `/`.
+/// Resolves an instance name for a caller that is not an agent. Legacy project names may contain
+/// `/`, so the longest matching project name that the caller may read is used.
 fn named(state: &State, caller: &Caller, instance: &str, right: Right) -> Result<Scope, Status> {
     let scope = |space: Space, below: &str| match below {
         "" | TRUSTED => Scope { space, name: space.to_string() },
@@ -355,7 +365,7 @@ fn named(state: &State, caller: &Caller, instance: &str, right: Right) -> Result
             return has.then(|| scope(Space::UNDIVIDED, below)).ok_or_else(not_found);
         }
         Some((space, below)) => {
-            // To the end, so that it takes as long whether there is one or not.
+            // Scan all projects, so that timing does not reveal whether the project exists.
             let its = state.projects().filter(|it| space == it.id.into() && !it.removed).last();
             let is_seen = may_read(state, caller, its.map_or(ANY, |it| it.name.as_str()));
             its.filter(|_| is_seen).map(|project| (project, below))
@@ -375,8 +385,9 @@ fn named(state: &State, caller: &Caller, instance: &str, right: Right) -> Result
     Ok(scope(project.id.into(), below))
 }
 
-/// Everybody's blobs from before lie there: for who may do this in all projects, and to be read by who
-/// sees a run from then, as long as one is kept.
+/// Whether the caller has `right` on the legacy shared namespace, which holds all blobs stored
+/// before projects existed. Coordinators and callers with `right` in all projects do. A caller who
+/// may read a retained legacy run also has read access.
 fn has_undivided(state: &State, caller: &Caller, right: Right) -> bool {
     let old = state.runs_newest_first().filter(|run| run.definition.tenancy.is_none());
     let mut projects = old.map(|run| run.definition.request.project.as_str());
@@ -385,7 +396,8 @@ fn has_undivided(state: &State, caller: &Caller, right: Right) -> bool {
         || right == Right::Read && projects.any(|project| may_read(state, caller, project))
 }
 
-/// The runs of which an agent has jobs; for others, those of all agents.
+/// Returns the runs in which the calling agent holds a lease. For other callers, returns the runs
+/// in which any agent holds a lease.
 fn leased<'a>(state: &'a State, caller: &Caller) -> impl Iterator<Item = &'a NewRun> + use<'a> {
     let own = caller.agent().and_then(|name| state.agent_by_name(name));
     let own = own.into_iter().flat_map(|agent| state.leases_of(agent.id));
@@ -393,13 +405,13 @@ fn leased<'a>(state: &'a State, caller: &Caller) -> impl Iterator<Item = &'a New
     own.chain(all).filter_map(|job| state.run(job.run)).map(|run| &*run.definition)
 }
 
-/// `@7/BELOW`.
+/// Parses an instance name such as `@7/SCOPE` into the cache namespace and the remainder.
 fn numbered(instance: &str) -> Option<(Space, &str)> {
     let (first, below) = instance.split_once('/').unwrap_or((instance, ""));
     Some((Space::parse(first)?, below))
 }
 
-/// `@0`, which is no project's.
+/// The scope `@0`, which belongs to no project.
 fn undivided_scope() -> ProjectName {
     ProjectName::scope(steading_model::ProjectId::default(), None)
 }
@@ -408,7 +420,7 @@ fn caller(sender: &Extensions) -> Result<&Caller, Status> {
     sender.get().ok_or_else(|| Status::unauthenticated("the request is not authenticated"))
 }
 
-/// The same whatever was named, and whether it is there.
+/// The error is the same for every instance name, so it does not reveal whether a project exists.
 fn not_found() -> Status {
     Status::not_found(
         "the instance name does not match a project that you can read: run `stead project list` \

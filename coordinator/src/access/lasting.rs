@@ -1,4 +1,4 @@
-//! Streams that end when a right does.
+//! Ends a response stream when the caller loses permission to read the project.
 
 use std::time::Duration;
 
@@ -8,12 +8,13 @@ use tonic::Status;
 use super::{Permit, may_read};
 use crate::replica::Replica;
 
-/// How long a stream that has nothing to say outlasts its caller's right. To wake each with every
-/// change of the state would cost more.
+/// How often an idle stream rechecks the caller's permission. Polling is cheaper than waking every
+/// stream on each state change.
 const LOOK_PERIOD: Duration = Duration::from_millis(250);
 
 impl Permit {
-    /// The answers, for as long as the caller may read the project: asked before each one.
+    /// Wraps a response stream so that the caller's read permission is checked before each item.
+    /// The stream ends with PERMISSION_DENIED once the permission is revoked.
     pub(crate) fn lasting<T, S>(
         self,
         replica: Replica,

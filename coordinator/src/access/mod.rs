@@ -1,7 +1,9 @@
-//! What a caller may do in a project. Who calls, and which methods their role has at all, `auth` says.
+//! Project-level authorization. The `auth` module identifies the caller and checks that the
+//! caller's role may call the method; this module checks the caller's permissions in a project.
 //!
-//! Handlers get runs and projects from here alone, with a [`Permit`]. What one may not see is answered
-//! as what is not there, by the same line of code.
+//! Handlers obtain runs and projects only from this module, together with a [`Permit`]. A hidden
+//! resource and a missing resource produce the same error from the same line of code, so a caller
+//! cannot distinguish them.
 
 pub(crate) mod cache;
 mod lasting;
@@ -17,17 +19,18 @@ use tonic::Status;
 use crate::auth::Caller;
 use crate::replica::Replica;
 
-/// How long a new farm may take to come to its feature level: it is its first proposal.
+/// How long to wait for a newly founded farm to commit its feature level, which is its first
+/// proposal.
 const NEW_FARM_WAIT: Duration = Duration::from_secs(2);
-/// What a farm below [`LEVEL_THIRD`] lacks.
+/// Error text for a farm whose feature level is below [`LEVEL_THIRD`].
 const NO_PROJECTS: &str = "does not support projects";
 
-/// Proof that a caller had a right in a project, on one version of the state.
+/// Proof that a caller's permission in a project was checked against one version of the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Permit {
     caller: Caller,
     name: ProjectName,
-    /// None while the farm has no projects yet.
+    /// `None` if the farm's feature level does not support projects.
     project: Option<Project>,
     rights: Rights,
 }
@@ -37,14 +40,14 @@ impl Permit {
         &self.name
     }
 
-    /// Its row; none while not all coordinators know projects.
+    /// Returns the project, or `None` if the farm's feature level does not support projects.
     pub(crate) fn row(&self) -> Option<&Project> {
         self.project.as_ref()
     }
 
     /// # Errors
     ///
-    /// FAILED_PRECONDITION while not all coordinators know projects.
+    /// FAILED_PRECONDITION if the farm's feature level does not support projects.
     pub(crate) fn project(&self) -> Result<&Project, Status> {
         self.row().ok_or_else(upgrade_first)
     }
@@ -55,39 +58,42 @@ impl Permit {
 
     /// # Errors
     ///
-    /// As [`Caller::principal`].
+    /// See [`Caller::principal`].
     pub(crate) fn principal(&self) -> Result<Principal, Status> {
         self.caller.principal()
     }
 }
 
-/// What the caller may do in the project of this name, which need not exist, or in all ([`ANY`]).
-/// Agents have no rights of their own: they have leases.
+/// Returns the caller's permissions in `project`, which need not exist. Pass [`ANY`] for the
+/// permissions that apply to all projects. Agents have no project permissions, because their access
+/// comes from leases.
 pub(crate) fn rights(state: &State, caller: &Caller, project: &str) -> Option<Rights> {
     match caller.role {
         Role::Client => state.rights(&caller.id, project),
-        // An admin's word on a ref is a person's like any other. `local` can be given a grant.
+        // Admins do not get the `vouch` permission automatically. Only the `local` admin can
+        // receive it, through a grant.
         Role::Admin => {
             let granted = caller.is_local().then(|| state.rights(&caller.id, project)).flatten();
             Some(Rights { right: Right::Manage, vouch: granted.is_some_and(|it| it.vouch) })
         }
-        // They watch runs for their own callers, whom they have asked this.
+        // A coordinator watches runs on behalf of its own callers, and has already checked their
+        // permissions.
         Role::Coordinator => Some(Rights { right: Right::Read, vouch: false }),
         Role::Agent => None,
     }
 }
 
-/// Whether the caller sees the project of this name, and its runs.
+/// Whether the caller may read the project and its runs.
 pub(crate) fn may_read(state: &State, caller: &Caller, project: &str) -> bool {
     rights(state, caller, project).is_some()
 }
 
-/// Lets the caller at a project.
+/// Checks that the caller has `right` in `project`.
 ///
 /// # Errors
 ///
-/// NOT_FOUND where there is none or the caller may not see it, PERMISSION_DENIED where they do and
-/// lack the right.
+/// NOT_FOUND if the project does not exist or the caller may not read it. PERMISSION_DENIED if the
+/// caller may read the project but lacks `right`.
 pub(crate) fn permit(
     state: &State,
     caller: &Caller,
@@ -95,7 +101,7 @@ pub(crate) fn permit(
     right: Right,
 ) -> Result<Permit, Status> {
     let is_there = state.project(project).is_some() || !has_projects(state);
-    // They see all projects, so this gives nothing away.
+    // Admins can read all projects, so the specific error reveals nothing.
     if !is_there && caller.role == Role::Admin {
         return Err(Status::not_found(format!(
             "project `{project}` not found: select one from `stead project list` with --project, \
@@ -106,11 +112,11 @@ pub(crate) fn permit(
     check(state, caller, project, rights.ok_or_else(|| no_project(project))?, right)
 }
 
-/// Lets the caller at a run.
+/// Returns a run after checking that the caller has `right` in the run's project.
 ///
 /// # Errors
 ///
-/// As [`permit`].
+/// See [`permit`].
 pub(crate) fn run<'a>(
     state: &'a State,
     caller: &Caller,
@@ -118,7 +124,8 @@ pub(crate) fn run<'a>(
     right: Right,
 ) -> Result<(&'a Run, Permit), Status> {
     let row = state.run(run);
-    // Also where there is none, so that it takes as long.
+    // Look up the permissions even for a missing run, so that timing does not reveal whether the
+    // run exists.
     let rights =
         rights(state, caller, row.map_or(ANY, |row| row.definition.request.project.as_str()));
     let Some((row, rights)) = row.zip(rights) else {
@@ -130,12 +137,13 @@ pub(crate) fn run<'a>(
     Ok((row, check(state, caller, &row.definition.request.project, rights, right)?))
 }
 
-/// Checks that the caller has `run` in a project. If the project does not exist but a grant would
-/// give the caller `run` in it, the project is created. Only the leader can create a project.
+/// Checks that the caller has the `run` permission in a project. If the project does not exist but
+/// a grant would give the caller that permission, the project is created. Only the leader can
+/// create a project.
 ///
 /// # Errors
 ///
-/// As [`permit`], and what the proposal was answered with.
+/// The errors of [`permit`], or the failure of the proposal that creates the project.
 pub(crate) async fn open(
     replica: &Replica,
     caller: &Caller,
@@ -152,8 +160,9 @@ pub(crate) async fn open(
     permit(&state, caller, project, Right::Run)
 }
 
-/// The state with everything that was acknowledged before, of a farm that is at `level` or beyond.
-/// `lack` ends "the farm …" for one that is not.
+/// Returns the state after a read barrier, so it includes every acknowledged write. Fails if the
+/// farm's feature level is below `level`; `missing_feature` then completes the error message "the
+/// farm …".
 pub(crate) async fn current_at(
     replica: &Replica,
     level: u32,
@@ -164,13 +173,13 @@ pub(crate) async fn current_at(
     if state.feature_level() >= level { Ok(state) } else { Err(not_yet(lack)) }
 }
 
-/// The same, of a farm that has projects.
+/// Returns the up-to-date state. Fails if the farm's feature level does not support projects.
 pub(crate) async fn current(replica: &Replica) -> Result<Arc<State>, Status> {
     current_at(replica, LEVEL_THIRD, NO_PROJECTS).await
 }
 
-/// The state, once a farm that was just founded has its feature level: else its first run would be
-/// of a time before projects.
+/// Returns the state, after waiting briefly for a newly founded farm to commit its feature level.
+/// Without the wait, the farm's first run would be stored as a legacy run without a project.
 async fn settled(replica: &Replica) -> Arc<State> {
     let is_about_to = |state: &State| {
         let known = state.feature_level_known().unwrap_or(LEVEL_THIRD);
@@ -179,7 +188,7 @@ async fn settled(replica: &Replica) -> Arc<State> {
     if is_about_to(&replica.view()) {
         let mut changes = replica.changes();
         let raised = changes.wait_for(|_| !is_about_to(&replica.view()));
-        // Else it goes on as one of before.
+        // On timeout, continue at the old feature level.
         let _ = tokio::time::timeout(NEW_FARM_WAIT, raised).await;
     }
     replica.view()

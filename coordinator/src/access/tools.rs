@@ -1,11 +1,14 @@
-//! Where the entries of build tools lie: in scopes of their own below those of runs, where no cached step looks. Nothing
-//! says what a tool ran, so no entry is believed by anybody whom its writer could not have given code.
+//! Cache scopes for the action results of build tools.
 //!
-//! | name | who | writes | reads besides |
+//! Each tool has its own scopes, nested below the scopes of runs, and cached steps never read them.
+//! The farm cannot verify what a tool executed. An entry is therefore served only to readers whose
+//! code the entry's writer could have changed anyway.
+//!
+//! | Instance name | Caller | Writes to | Also reads |
 //! | --- | --- | --- | --- |
-//! | `@7/job-ID/TOOL` | the job's agent | its run's scope | own runs: their target's and the default branch's; `trusted` |
-//! | `web/own/TOOL` | a client | with `run`: one of that client's own | `trusted` |
-//! | `web/trusted/TOOL` | a client | with `run`, if its word on a ref counts | |
+//! | `@7/job-ID/TOOL` | The job's agent | The run's scope | `trusted`; for regular runs, also the scopes of the target and default branches |
+//! | `web/own/TOOL` | A client | The client's private scope (requires `run`) | `trusted` |
+//! | `web/trusted/TOOL` | A client | The trusted scope (requires `run` and `vouch`) | |
 
 use std::sync::Arc;
 
@@ -19,14 +22,15 @@ use crate::auth::Caller;
 use crate::blocking::blocking;
 use crate::intake::documents::Documents;
 
-/// Stands for the trusted scope where a tool's name follows, and for the caller's own.
+/// In a build tool's instance name, `TRUSTED` selects the trusted scope and `OWN` selects the
+/// caller's private scope.
 pub(super) const TRUSTED: &str = "trusted";
 pub(super) const OWN: &str = "own";
 
-/// Longest name of a tool, bytes.
+/// Maximum length of a tool name, in bytes.
 const TOOL_BYTES_MAX: usize = 32;
 
-/// What a job's door asks under.
+/// The instance name that a job's cache proxy sends: `@7/job-ID/TOOL`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OfJob<'a> {
     space: Space,
@@ -42,7 +46,7 @@ impl<'a> OfJob<'a> {
         Some(Self { space: Space::parse(space)?, job, tool })
     }
 
-    /// The job's run and agent, if the caller holds its lease.
+    /// Returns the job's run and agent name if the caller holds the job's lease.
     pub(super) fn held<'s>(&self, state: &'s State, caller: &Caller) -> Option<(&'s Run, &'s str)> {
         let job = state.job(self.job).filter(|job| job.lease().is_some())?;
         let (run, agent) = (state.run(job.run)?, &state.agent(job.agent?)?.definition.name);
@@ -50,7 +54,8 @@ impl<'a> OfJob<'a> {
         (is_its && caller.speaks_for(agent).is_ok()).then_some((run, agent))
     }
 
-    /// What the run reads, first what it writes. None for a runner of which the forge has not said whose job it has.
+    /// Returns the scopes that the run reads. The first is the scope that the run writes. The list
+    /// is empty for an ephemeral runner whose job the forge has not yet identified.
     pub(super) async fn scopes(
         &self,
         state: &State,
@@ -87,12 +92,14 @@ impl<'a> OfJob<'a> {
     }
 }
 
-/// A bridge may serve many repositories: only the project's own write what all of its runs believe.
+/// Returns the scopes for a forge job on an ephemeral runner. A bridge may serve many repositories,
+/// and only the project's own repositories use the project's trusted scope.
 fn of_forge(state: &State, run: &Tenancy, hire: &Hire) -> Option<Vec<ProjectName>> {
     let ForgeJob { repository, trust, refs, .. } = hire.job.as_ref()?;
     let bridge = &state.bridge(&hire.bridge)?.definition;
     let repositories = &state.project(&bridge.project.name)?.repositories;
-    // Names say no forge: on a server that is served as a whole, anybody may have taken this one.
+    // A repository name does not identify the forge. If the bridge serves a whole server, anyone
+    // could have registered this name there, so the bridge's URL must name the owner.
     let owners = bridge.url.split('/').nth(3).zip(repository.split('/').next());
     let is_the_projects = owners.is_some_and(|(served, its)| served.eq_ignore_ascii_case(its))
         && repositories.iter().any(|it| it.eq_ignore_ascii_case(repository));
@@ -107,14 +114,14 @@ fn of_forge(state: &State, run: &Tenancy, hire: &Hire) -> Option<Vec<ProjectName
     Some(own.into_iter().flatten().chain([trusted]).collect())
 }
 
-/// `SCOPE/TOOL`.
+/// Splits `SCOPE/TOOL`. Returns `None` if the tool name is invalid.
 pub(super) fn split(below: &str) -> Option<(&str, &str)> {
     let is_plain = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
     let is_tool = |it: &str| (1..=TOOL_BYTES_MAX).contains(&it.len()) && it.bytes().all(is_plain);
     below.split_once('/').filter(|(_, tool)| is_tool(tool))
 }
 
-/// Where a client's own entries lie.
+/// Returns a client's private scope for `tool`.
 pub(super) fn own(space: Space, caller: &Caller, tool: &str) -> Scope {
     let name = blake3::hash(caller.to_string().as_bytes()).to_hex();
     scope(space, &format!("by-{}", &name[..32]), tool)

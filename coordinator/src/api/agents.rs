@@ -1,4 +1,4 @@
-//! The `Agents` service.
+//! The `Agents` gRPC service, through which agents register, hold leases and report results.
 
 mod append_log;
 mod artifacts;
@@ -42,10 +42,9 @@ use crate::run_watch::RunWatch;
 use crate::sessions::Sessions;
 use crate::shares::Shares;
 
-/// Longest name, label or property of an agent, bytes.
+/// Maximum length of an agent's name, label or property, in bytes.
 const TEXT_BYTES_MAX: usize = 1_000;
 
-/// What agents ask for.
 #[derive(Clone, Debug)]
 pub(crate) struct AgentsService {
     pub(crate) replica: Replica,
@@ -62,11 +61,13 @@ pub(crate) struct AgentsService {
     pub(crate) insights: Insights,
     pub(crate) caches: Caches,
     pub(crate) shares: Arc<Shares>,
-    /// See [`crate::collector::Collector::erasing`].
+    /// The garbage collector's lock on erasing deleted runs. A job's completion holds it shared, so
+    /// that its logs cannot be erased meanwhile. The value is the time at which the last erasure
+    /// ended.
     pub(crate) erasing: Arc<RwLock<Timestamp>>,
-    /// Owns the tasks behind streams.
+    /// Tracks the tasks that serve streaming calls.
     pub(crate) tasks: TaskTracker,
-    /// Ends the streams.
+    /// Ends all streaming calls at shutdown.
     pub(crate) stop: CancellationToken,
 }
 
@@ -317,7 +318,8 @@ impl Agents for AgentsService {
 }
 
 impl AgentsService {
-    /// The lease that a call names, where this replica leads and the caller holds it; with the state that says so.
+    /// Checks that this coordinator is the leader and that the caller holds `lease`. Returns the
+    /// lease with the state snapshot used for the check.
     fn held<T>(
         &self,
         request: &Request<T>,
@@ -330,12 +332,14 @@ impl AgentsService {
         Ok((state, lease))
     }
 
-    /// An agent registers under its own name, and in the pool that its token was for.
+    /// Checks that an agent registers under the name in its certificate, and in the pool that its
+    /// join token was issued for.
     fn may_register(&self, caller: &auth::Caller, agent: &NewAgent) -> Result<(), Status> {
         caller.speaks_for(&agent.name)?;
         let state = self.replica.view();
         let pool = state.member(caller.role, &caller.id).map_or("", |member| member.pool.as_str());
-        // A stranger's job may have taken the key: it gets nobody else's jobs by saying other labels.
+        // An untrusted job may have stolen the agent's key. The thief must not be able to obtain
+        // other jobs by registering with different labels.
         let is_ordinary = |label: &String| !label.starts_with(FOREIGN_PREFIX);
         let is_for_strangers =
             crate::access::has_projects(&state) && steading_model::is_foreign_pool(pool);
@@ -372,7 +376,8 @@ impl AgentsService {
             return Ok(BTreeMap::new());
         };
         let documents = self.documents_of(lease)?;
-        // An agent of an earlier version on this machine cannot be told from such a client.
+        // Older agents upload to the undivided cache namespace. Copy their blobs into the project's
+        // namespace, if the caller has access to every project anyway.
         let brings_along = may_bring_along(&self.replica.view(), caller);
         let covered = blocking(move || {
             let bring_along = |blobs: Vec<Digest>| {
@@ -427,14 +432,14 @@ impl AgentsService {
     fn lease_ended(&self, run: Option<RunId>, lease: Lease) {
         self.leases.ended(lease);
         self.claims.lease_ended(lease);
-        // What comes now is refused.
+        // Log appends that arrive from here on are refused.
         self.logs.close(lease.work);
         if let Some(run) = run {
             self.progress.ended(run, lease);
         }
     }
 
-    /// The documents and blobs of the lease's project, also where the lease has ended.
+    /// Returns the document store of the lease's project. Works even after the lease has ended.
     pub(super) fn documents_of(&self, lease: Lease) -> Result<ProjectDocuments, Status> {
         let state = self.replica.view();
         let run = state.run_of(lease.work.job);
@@ -458,7 +463,8 @@ fn outcome(request: v1::CompleteAttemptRequest) -> Result<Outcome, Status> {
         skipped: request.steps_skipped,
         cacheable_executed: request.cacheable_executed,
     };
-    // The state adds which attempt was the last, and cuts off what is too long then.
+    // After the final attempt, the state machine appends this suffix and truncates the message.
+    // Leave space for the suffix so that the end of the message survives.
     let message = match class.is_some_and(|it| it.is_infrastructure()) {
         true => shortened(
             &request.message,

@@ -1,4 +1,5 @@
-//! The `Bridges` service.
+//! The `Bridges` gRPC service. Admins use it to configure bridges, and agents use it to register
+//! and remove ephemeral runners.
 
 use std::sync::Arc;
 
@@ -19,15 +20,15 @@ use crate::bridges::{Bridges, Link, Removal, Taken, Whose, check_key};
 use crate::intake::admission::check_source;
 use crate::{access, auth};
 
-/// Most labels of a bridge, and of agents that one of them asks for.
+/// Maximum number of labels per bridge. `NEEDS_MAX` limits the agent labels that each can require.
 const LABELS_MAX: usize = 16;
 const NEEDS_MAX: usize = 4;
 
-/// Longest label and version, and longest address or ref, bytes.
+/// Maximum length of a label or version, in bytes. `TEXT_BYTES_MAX` limits URLs and refs.
 const WORD_BYTES_MAX: usize = 60;
 const TEXT_BYTES_MAX: usize = 1_000;
 
-/// How long a runner may wait for a job, milliseconds.
+/// Allowed range for the time that a runner waits for a job, in milliseconds.
 const IDLE_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_000;
 
 #[derive(Debug)]
@@ -209,7 +210,7 @@ impl v1::bridges_server::Bridges for BridgesService {
     }
 }
 
-/// A hire whose lease the caller holds.
+/// An ephemeral runner whose lease the caller holds.
 struct Held {
     lease: Lease,
     run: RunId,
@@ -218,7 +219,7 @@ struct Held {
 }
 
 impl BridgesService {
-    /// The state as the group has it, once it may have bridges.
+    /// Returns the state after a read barrier. Fails if the feature level does not support bridges.
     async fn current(&self) -> Result<Arc<State>, Status> {
         access::current_at(&self.0.farm.replica, LEVEL_FOURTH, "does not support runner bridges")
             .await
@@ -230,7 +231,7 @@ impl BridgesService {
         lease: Option<v1::Lease>,
     ) -> Result<Held, Status> {
         let (caller, lease) = (auth::caller(request)?, convert::lease(lease)?);
-        // A leader that was deposed would end the registration of a later attempt.
+        // Without the barrier, a deposed leader could remove the registration of a later attempt.
         let state = self.0.farm.replica.view_after_barrier().await?;
         caller.holds(&state, lease)?;
         let run = state.leased_job(lease).ok_or_else(lease_stale)?.run;
@@ -242,7 +243,8 @@ impl BridgesService {
         Ok(Held { lease, run, hire, link })
     }
 
-    /// Once all of its files are durable in the bridge's project.
+    /// Converts the uploaded runner software, after checking that all its files are durable in the
+    /// bridge's project.
     async fn runner(
         &self,
         bridge: &NewBridge,
@@ -263,7 +265,7 @@ impl BridgesService {
     }
 }
 
-/// Without its key.
+/// Validates and converts a bridge. The caller fills in the encrypted key.
 fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBridge, Status> {
     let v1::Bridge { forge, url, labels, most, foreign, group, app, idle_ms, .. } = wire;
     let forge: Forge = forge.parse().map_err(invalid)?;
@@ -323,7 +325,7 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
     })
 }
 
-/// What a key needs, where that may be what it lacks.
+/// A hint about the URL or the key's permissions, if either could explain `error`.
 fn rights(forge: Forge, error: &ForgeError) -> &'static str {
     match (forge, error.status()) {
         (Forge::GitHub, Some(404)) => {

@@ -1,4 +1,5 @@
-//! The `Cluster` service: the group of coordinators, for operators and those who join.
+//! The `Cluster` gRPC service: cluster status, membership changes, leadership transfer and
+//! upgrades. Operators and joining coordinators call it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +25,11 @@ use crate::replica::policy::may_leave;
 use crate::replica::{ProposeError, Replica};
 use crate::{access, auth, group, origin, upgrade};
 
-/// How long a removal or transfer is waited for.
+/// How long a request waits for a membership change to commit.
 const CHANGE_MAX: Duration = Duration::from_secs(30);
 
-/// How often, and how many times, it is looked whether who shall lead answers: one slow write silences it.
+/// Interval between checks that the target of a leadership transfer is responding. One slow disk
+/// write can make the target look unresponsive, so it is checked up to `TARGET_POLLS_MAX` times.
 const HEARD_PAUSE: Duration = Duration::from_millis(100);
 const HEARD_LOOKS_MAX: u32 = 30;
 
@@ -143,7 +145,7 @@ impl Cluster for ClusterService {
     ) -> Answer<v1::CommitUpgradeResponse> {
         let principal = auth::principal(&request)?;
         self.leadership.term()?;
-        // Its row may still tell of the version that it was before.
+        // The leader's own row may still show the feature level from before its upgrade.
         self.propose(group::update(self.peers.me())).await?;
         let state = self.replica.view();
         let present = || state.replicas().filter(|row| !row.removed);
@@ -191,13 +193,13 @@ impl Cluster for ClusterService {
             self.peers.check_is_alone(known.id, request.incarnation)?;
         }
         self.check_sees_origin(&request.storage_id).await?;
-        // The founder first, so that others find it.
+        // Record the founding coordinator first, so that the others can find its address.
         if self.replica.view().replica(me.id).is_none() {
             self.propose(group::update(me)).await?;
         }
         let v1::AdmitReplicaRequest { storage_id, endpoint, feature_level: level, .. } = request;
         if self.leaves(&storage_id) {
-            // Its vote counts until it is out: it goes on for so long.
+            // A removed coordinator must keep running while its vote still counts.
             return Err(Status::unavailable(
                 "this coordinator was removed, but is still needed until the remaining \
                  coordinators can take over",
@@ -255,15 +257,16 @@ impl Cluster for ClusterService {
             gone = changes.wait_for(|membership| !membership.contains(id)) => {
                 gone.map_err(|_| self.refused(ProposeError::Stopped))?;
             }
-            // It goes on under the next leader, who may be asked the same again.
+            // The next leader continues the removal, and the client can safely repeat the request
+            // there.
             _ = standing.wait_for(|standing| !standing.leads) => return Err(self.leadership.refusal()),
             () = tokio::time::sleep(CHANGE_MAX) => return Err(Status::deadline_exceeded(
                 "timed out waiting for the cluster to commit the coordinator's removal; try again",
             )),
         }
-        // Once more, which changes nothing: that it is committed shows that a majority of
-        // those who stay has the change on its disks as one that holds. Until then, after
-        // a loss of power, they would need the one that is about to be thrown away.
+        // Propose the removal again as a no-op. Once this entry commits, a majority of the
+        // remaining voters has recorded on disk that the membership change is committed. Before
+        // that, they would need the removed coordinator to recover from a power loss.
         match self.replica.propose(Proposal::RemoveReplica { replica: id, force }).await {
             Ok(_) | Err(ProposeError::Rejected(_)) => {
                 Ok(Response::new(v1::RemoveReplicaResponse {}))
@@ -342,8 +345,9 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// Who is new must see the place where the group has its blobs, not one of the same name:
-    /// it has left its sign there.
+    /// Checks that a new coordinator uses the cluster's object store, and not another store with
+    /// the same name. The new coordinator proves this by writing a marker to the store before it
+    /// joins.
     async fn check_sees_origin(&self, storage_id: &str) -> Result<(), Status> {
         let Some(origin) = self.documents.front().origin() else { return Ok(()) };
         if self.replica.view().replica_by_storage(storage_id).is_some() {
@@ -364,7 +368,8 @@ impl ClusterService {
         self.replica.propose(proposal).await.map(drop).map_err(|error| self.refused(error))
     }
 
-    /// Whether who has this directory was removed, and Raft still counts on it.
+    /// Whether the coordinator with this storage ID has been removed but is still in the Raft
+    /// membership.
     fn leaves(&self, storage_id: &str) -> bool {
         let state = self.replica.view();
         let row = state.replica_by_storage(storage_id).filter(|row| row.removed);

@@ -1,4 +1,4 @@
-//! Between the state's rows and the wire.
+//! Conversions between state machine rows and protobuf messages.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ use crate::intake::documents::Facts;
 use crate::intake::submission::RUN_STAND_IN;
 use crate::progress::Progress;
 
-/// The lease of a message.
+/// Converts a request's required `lease` field.
 pub(super) fn lease(wire: Option<v1::Lease>) -> Result<Lease, Status> {
     let wire = wire.ok_or_else(|| Status::invalid_argument("`lease` is missing"))?;
     Ok(lease_of(&wire))
@@ -30,12 +30,13 @@ pub(super) fn wire_lease(lease: Lease) -> v1::Lease {
     v1::Lease::new(lease.work, lease.epoch)
 }
 
-/// What the text in `field` of a message stands for.
+/// Parses the text of a request field. The error names `field`.
 pub(super) fn parse<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status> {
     text.parse().map_err(|error| Status::invalid_argument(format!("`{field}`: {error}")))
 }
 
-/// A forge's address, without `/` at its end. None if it has a password or the like.
+/// Normalizes a forge's HTTP(S) URL and removes any trailing `/`. Returns `None` if the URL has
+/// credentials, a query or a fragment.
 pub(super) fn forge_url(text: &str) -> Option<String> {
     let url: Url = text.parse().ok()?;
     let is_plain = ["https", "http"].contains(&url.scheme())
@@ -43,7 +44,7 @@ pub(super) fn forge_url(text: &str) -> Option<String> {
     is_plain.then(|| url.as_str().trim_end_matches('/').to_owned())
 }
 
-/// A run without its jobs.
+/// Converts a run, leaving `jobs` empty.
 pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
     let request = &run.definition.request;
     v1::Run {
@@ -77,7 +78,7 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
     }
 }
 
-/// A job, with what is known of the running attempt's steps.
+/// Converts a job, including the step progress of its running attempt.
 pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
     let agent = job.agent.and_then(|agent| state.agent(agent));
     let status = match job.status {
@@ -119,7 +120,8 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
     }
 }
 
-/// An agent cannot tell a claim that another job holds from a farm that is slow.
+/// Shows a step as waiting only if the state confirms that it waits for another job's claim. The
+/// agent cannot distinguish that case from a slow coordinator.
 fn steps(state: &State, lease: Lease, mut all: Vec<v1::StepProgress>) -> Vec<v1::StepProgress> {
     use v1::step_progress::Status::{Running, Waiting};
     let waiting = all.iter_mut().filter(|it| it.status() == Waiting && it.index < STAGES_FROM);
@@ -127,19 +129,20 @@ fn steps(state: &State, lease: Lease, mut all: Vec<v1::StepProgress>) -> Vec<v1:
     all
 }
 
-/// Why attempts leave no row.
+/// Explanation for attempts that have no row in the state.
 pub(super) const UNRECORDED: &str = "did not start (an agent declined the job or the object \
      store was unavailable) or ended when the farm was restored";
 
-/// How many of its attempts are over and followed by another, or are to be.
+/// The number of the job's attempts that have ended and have been, or will be, followed by another
+/// attempt.
 pub(super) fn followed(job: &Job) -> u32 {
     job.attempts.saturating_sub(u32::from(!job.is_queued()))
 }
 
-/// Why the last of these ended.
+/// Describes why the job's previous attempt ended. Empty if there was none or it succeeded.
 fn requeued(state: &State, job: &Job) -> String {
     let number @ 1.. = u64::from(followed(job)) else { return String::new() };
-    // Offers that were declined since are not why.
+    // Skip offers that were declined afterwards, because they did not cause the requeue.
     let all = state.earlier_attempts(job.id);
     match all.filter(|(known, it)| *known == number || it.started >= job.queued).last() {
         None => format!("the attempt {UNRECORDED}"),
@@ -152,7 +155,7 @@ fn requeued(state: &State, job: &Job) -> String {
 }
 
 pub(super) fn artifacts(state: &State, run: RunId) -> v1::ListArtifactsResponse {
-    // One without files was removed.
+    // An artifact without files has been deleted.
     let there = state.artifacts_of(run).filter(|(_, artifact)| artifact.files > 0);
     let artifacts = there.map(|(name, artifact)| v1::Artifact {
         name: name.to_owned(),
@@ -163,13 +166,13 @@ pub(super) fn artifacts(state: &State, run: RunId) -> v1::ListArtifactsResponse 
     v1::ListArtifactsResponse { artifacts: artifacts.collect(), evicted: Vec::new() }
 }
 
-/// Refuses what has more than `max` bytes.
+/// Returns `INVALID_ARGUMENT` if `len` exceeds `max` bytes.
 pub(super) fn check_len(what: &str, len: usize, max: usize) -> Result<(), Status> {
     let too_long = || invalid(format!("{what} is too long: {len} bytes, the limit is {max}"));
     if len > max { Err(too_long()) } else { Ok(()) }
 }
 
-/// How long a page is of which a size was `asked`, or none.
+/// The page size to use: `default` if the request gives 0, and never more than `max`.
 pub(super) fn page_size(asked: u32, default: u32, max: u32) -> usize {
     (if asked == 0 { default } else { asked.min(max) }) as usize
 }

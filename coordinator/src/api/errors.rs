@@ -1,4 +1,4 @@
-//! What a failure looks like on the wire: each error in one place.
+//! Maps internal errors to gRPC statuses, so that every service reports an error in the same way.
 
 use steading_core::Rejection;
 use steading_proto::leader::not_leader;
@@ -17,7 +17,8 @@ impl From<ProposeError> for Status {
             }
             ProposeError::Membership(_) => Self::failed_precondition(error.to_string()),
             ProposeError::TooLarge(_) => Self::invalid_argument(error.to_string()),
-            // Whether it was applied is not known: a repetition is answered like the first.
+            // The proposal may or may not have been applied. Retrying is safe, because a repeated
+            // request gets the same response.
             ProposeError::NotLeader => not_leader(None),
             ProposeError::Stopped | ProposeError::Unknown => {
                 Self::unavailable(format!("{error}; try again"))
@@ -26,8 +27,8 @@ impl From<ProposeError> for Status {
     }
 }
 
-/// FAILED_PRECONDITION tells an agent to stop the work, so that nothing else may use it
-/// of what agents propose.
+/// Maps a rejection to a status. An agent stops its job on `FAILED_PRECONDITION`, so a rejection of
+/// an agent's proposal must use that code only if the job has to stop.
 fn rejected(rejection: &Rejection) -> Status {
     let code = match rejection {
         Rejection::AgentRemoved
@@ -40,7 +41,8 @@ fn rejected(rejection: &Rejection) -> Status {
         Rejection::TokenUnknown | Rejection::TokenExpired | Rejection::Denied => {
             Code::PermissionDenied
         }
-        // As a cap of costs: no fault of the farm's, and not over in a moment.
+        // The same code as for a cost cap: the farm is not at fault, and an immediate retry will
+        // not help.
         Rejection::ProjectFull { .. } | Rejection::Crowded { .. } => Code::OutOfRange,
         Rejection::NotDenied
         | Rejection::BridgeUnknown
@@ -98,7 +100,7 @@ impl From<SubmissionError> for Status {
     }
 }
 
-/// Another process registered under the name.
+/// The error for an agent whose name another process has registered under.
 pub(super) fn displaced(name: &str) -> Status {
     Status::already_exists(format!("another agent registered as `{name}`, so this agent must exit"))
 }

@@ -1,4 +1,5 @@
-//! The `Events` and `Visits` services.
+//! The `Events` gRPC service (forges, repositories, events and webhooks) and the `Visits` service
+//! (web sessions).
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::events::forge::Api;
 use crate::events::{Events, Field};
 use crate::replica::ProposeError;
 
-/// Events on a page that asks for no number.
+/// Events per page if the request gives no page size.
 const PAGE_SIZE_DEFAULT: u32 = 50;
 
 #[derive(Clone, Debug)]
@@ -42,7 +43,8 @@ impl v1::events_server::Events for EventsService {
             (url, _) => plain(url)?,
         };
         let api = match token.trim() {
-            // A token goes to the address that it was given for, and to no other.
+            // Reuse the stored token only if the URL is unchanged, so that it is never sent to
+            // another server.
             "" if known.is_some_and(|it| it.url == url) => {
                 Api { forge, ..self.0.api(&state, &name, String::new()).map_err(status)? }
             }
@@ -315,7 +317,7 @@ impl v1::visits_server::Visits for EventsService {
 }
 
 impl EventsService {
-    /// The state as the group has it, once it may have events.
+    /// Returns the state after a read barrier. Fails if the feature level does not support forges.
     async fn current(&self) -> Result<Arc<State>, Status> {
         access::current_at(&self.0.replica, LEVEL_FIFTH, "does not support forges").await
     }
@@ -413,14 +415,15 @@ impl EventsService {
     }
 }
 
-/// A forge's address, without `/` at its end.
+/// Validates a forge's URL and removes any trailing `/`.
 fn plain(url: &str) -> Result<String, Status> {
     let wanted = "invalid `--url`: expected the forge's address as shown in the browser, such \
          as https://HOST, without a password";
     convert::forge_url(url).ok_or_else(|| invalid(wanted))
 }
 
-/// What the farm could not do is worth another try; what a forge or a person said is told.
+/// Converts an error to a status. Failures of the farm get a retryable code. Errors caused by the
+/// forge or the user become `INVALID_ARGUMENT` with their message.
 fn status(error: anyhow::Error) -> Status {
     if let Some(proposal) = error.downcast_ref::<ProposeError>() {
         return proposal.clone().into();

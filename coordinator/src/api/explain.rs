@@ -1,4 +1,5 @@
-//! `ExplainJob`, and the sentences that watches tell of jobs that wait.
+//! Explains the state of jobs, especially why a queued job is waiting. Used by the `ExplainJob` RPC
+//! and by run watches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::leadership::Leadership;
 use crate::pools::Told;
 use crate::sessions::Sessions;
 
-/// Who is connected, as far as this replica can know.
+/// Explains why jobs wait, using the agent connections and pool status that this coordinator has.
 #[derive(Clone, Debug)]
 pub(crate) struct Waits {
     sessions: Arc<Sessions>,
@@ -33,12 +34,14 @@ impl Waits {
         Self { sessions: Arc::clone(sessions), leadership, pools }
     }
 
-    /// What pools do for jobs that wait. Only the leader knows. What Kubernetes said is not for all who read a run.
+    /// Summarizes what the pools are doing for queued jobs. Available only on the leader. Errors
+    /// from Kubernetes are omitted, because not everyone who can read a run may see them.
     fn growing(&self) -> Option<String> {
         const ASK: &str = "(an operator can see why with `stead status`)";
         let v1::Pools { pools, problem } = self.pools.get()?;
         let of_pool = |pool: &v1::PoolInfo| {
-            // Of a template that cannot be used nobody knows which jobs it is for.
+            // Always report a pool with an invalid template, because it is unknown which jobs the
+            // pool would serve.
             let (name, is_unusable) = (&pool.name, pool.max == 0 && !pool.refusal.is_empty());
             match (pool.queued > 0, pool.starting > 0) {
                 (true, true) if !pool.overdue => {
@@ -56,8 +59,8 @@ impl Waits {
         }
     }
 
-    /// The connected agents. Only the leader knows them; elsewhere all who are registered
-    /// are taken to be.
+    /// Returns the connected agents. Only the leader tracks connections, so a follower returns all
+    /// registered agents.
     pub(super) fn connected(&self, state: &State) -> BTreeSet<(AgentId, Incarnation)> {
         if self.leadership.standing().leads {
             return self.sessions.connected();
@@ -65,7 +68,7 @@ impl Waits {
         state.agents().map(|agent| (agent.id, agent.incarnation)).collect()
     }
 
-    /// The agents that declined what they were offered. Only the leader knows them.
+    /// Returns the agents that declined an offer, with their reasons. Empty on a follower.
     pub(super) fn declined(&self) -> BTreeMap<AgentId, String> {
         match self.leadership.standing().leads {
             true => self.sessions.declined(),
@@ -73,7 +76,7 @@ impl Waits {
         }
     }
 
-    /// Says of each job that waits for what may never come what that is.
+    /// Fills in the wait reason of each queued job whose wait might never end without intervention.
     pub(super) fn fill(&self, state: &State, jobs: &mut [v1::Job]) {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
@@ -86,7 +89,7 @@ impl Waits {
         }
     }
 
-    /// The sentences of the run's jobs that have one.
+    /// Returns the wait reasons of the run's queued jobs, omitting routine waits.
     pub(super) fn of_run(&self, state: &State, run: RunId) -> BTreeMap<JobId, Waiting> {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
@@ -96,7 +99,8 @@ impl Waits {
         let is_long_over = |job: &Job| {
             !job.has_begun() || now_ms.saturating_sub(job.finished.as_ms()) > TURN_MS_MAX
         };
-        // A run of which nothing runs looks stuck. One job says it for all, and not its place, which changes all the time.
+        // A run with no running jobs looks stuck, so one of its jobs reports that the agents are
+        // busy. The queue position is omitted because it changes constantly.
         let mut stands_still = state.run(run).is_some_and(|run| run.counts.leased == 0)
             && state.jobs_of(run).all(is_long_over);
         let told = told.filter_map(|job| match explainer.wait(job) {
@@ -109,7 +113,8 @@ impl Waits {
     }
 }
 
-/// Runs take turns: for so long after a job's end its run still counts as moving, milliseconds.
+/// How long after a job ends its run still counts as making progress, in milliseconds. Short gaps
+/// are normal because runs take turns on the agents.
 const TURN_MS_MAX: u64 = 60_000;
 
 const BUSY: &str = "all matching agents are busy with other runs";
@@ -145,10 +150,11 @@ fn worth_telling(wait: Option<Wait>, growing: Option<&str>) -> Option<Waiting> {
     Some(Waiting::new(kind, summary, sentence))
 }
 
-/// What is waited for. `growing`: what pools do, of which the state knows nothing.
+/// Describes `wait` for the user. `pool_status` adds what the pools are doing, which the replicated
+/// state does not record.
 fn sentence(wait: &Wait, growing: Option<&str>) -> String {
     match (wait, growing) {
-        // Pods that are gone do not come back.
+        // A pool's pod never reconnects once it is gone, so do not name it.
         (Wait::NotConnected { agents } | Wait::Left { agents }, _)
             if agents.iter().all(|it| pool_of(it).is_some()) =>
         {
@@ -171,7 +177,7 @@ fn sentence(wait: &Wait, growing: Option<&str>) -> String {
     }
 }
 
-/// Explains the jobs of the run that `named` names, and those that are to be planned.
+/// Explains the run's jobs that match `named`, including jobs that have not been planned yet.
 pub(super) fn explain(
     state: &State,
     waits: &Waits,
@@ -208,7 +214,8 @@ pub(super) fn explain(
             None => {
                 is_within || named.is_empty() || !meant(named, &[(&job.key, name)], true).is_empty()
             }
-            // A job of a called workflow may need others, too.
+            // A job inside a reusable workflow may also be unplanned, because it has its own
+            // `needs`.
             Some(_) => is_within && is_unknown,
         };
         goes_on && is_to_come
@@ -273,7 +280,8 @@ fn of_job(
         ),
         (JobStatus::Leased { .. }, _) => format!("attempt {} is running on {agent}", job.attempts),
         (JobStatus::Done { outcome }, _) => {
-            // That a job fails by its own fault, or is cancelled by a cancellation, goes without saying.
+            // Omit the failure class if the conclusion already implies it: a user error or a
+            // cancellation.
             let says_more = |class: &FailureClass| {
                 outcome.conclusion != Conclusion::Success
                     && !matches!(class, FailureClass::User | FailureClass::Cancelled)
@@ -293,7 +301,7 @@ fn of_job(
     };
     let attempts = attempts(state, job);
     let said = match (followed(job) as usize).saturating_sub(attempts.len()) {
-        // Of more the oldest are forgotten.
+        // At the limit, the missing attempts may just be old rows that were dropped.
         more @ 1.. if (attempts.len() as u64) < ATTEMPTS_KEPT_MAX => {
             format!("{said}; {} {UNRECORDED}", counted(more as u64, "earlier attempt"))
         }
@@ -306,7 +314,8 @@ fn of_job(
         key: job.definition.key.clone(),
         name: job.definition.name.clone(),
         state: said,
-        // Nobody is waited for who has left or was told to rest, though such a job is never given up.
+        // Also flag jobs whose only matching agents have left or are cordoned, although such jobs
+        // are never failed automatically.
         hopeless: wait.is_some_and(|wait| {
             wait.is_hopeless()
                 || matches!(

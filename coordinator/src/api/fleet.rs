@@ -1,4 +1,5 @@
-//! What agents and operators are told of the fleet.
+//! Builds the messages that inform agents of the current leader, the coordinators' endpoints and
+//! drain requests.
 
 use steading_base::now_ms;
 use steading_core::{Agent, State};
@@ -13,10 +14,11 @@ use super::Answers;
 use crate::leadership::Leadership;
 use crate::replica::Replica;
 
-/// Changes of leadership that wait for one who listens; who takes none is cut off.
+/// Maximum number of leadership changes buffered per watcher. A watcher that falls further behind
+/// is disconnected.
 const LEADERSHIPS_MAX: usize = 4;
 
-/// Who leads, now and whenever it changes.
+/// Streams the current leader, and then every change of leadership.
 pub(super) fn watch_leader(
     replica: Replica,
     mut leadership: Leadership,
@@ -30,7 +32,8 @@ pub(super) fn watch_leader(
             let said = v1::Leadership {
                 term: standing.term,
                 here: standing.leads,
-                // One that is about to lead says so when it does.
+                // A coordinator that is about to become leader reports that through `here` once it
+                // is ready.
                 leader: leadership.leader().filter(|_| !standing.leads).unwrap_or_default(),
                 endpoints: endpoints(&replica.view()),
             };
@@ -47,13 +50,13 @@ pub(super) fn watch_leader(
     Box::pin(ReceiverStream::new(receiver))
 }
 
-/// Where all replicas listen.
+/// The endpoints of all coordinators that have not been removed.
 pub(super) fn endpoints(state: &State) -> Vec<String> {
     let members = state.replicas().filter(|replica| !replica.removed);
     members.map(|replica| replica.endpoint.clone()).filter(|place| !place.is_empty()).collect()
 }
 
-/// What the agent is told where it is to be empty.
+/// The drain request to send to an agent that is being drained or has been removed.
 pub(super) fn empty(state: &State, agent: &Agent) -> Option<v1::Empty> {
     if agent.removed {
         return Some(v1::Empty { wanted: true, left_ms: Some(0) });

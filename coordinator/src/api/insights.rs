@@ -1,4 +1,5 @@
-//! The `Insights` service.
+//! The `Insights` gRPC service: timelines, annotations, artifact contents, log search, test history
+//! and the job queue.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use crate::access::{self, Permit};
 use crate::auth;
 use crate::insights::Insights;
 
-/// Jobs that wait, of one answer.
+/// Maximum number of waiting jobs in a `ListQueue` response.
 const WAITING_MAX: usize = 200;
 
 #[derive(Clone, Debug)]

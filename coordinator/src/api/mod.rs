@@ -1,4 +1,5 @@
-//! The services: authenticate, convert, propose, answer.
+//! The gRPC services. A typical handler authenticates the caller, converts the request, proposes a
+//! change through Raft and builds the response.
 
 pub(crate) mod agents;
 pub(crate) mod bridges;

@@ -1,4 +1,5 @@
-//! The `Oidc` service.
+//! The `Oidc` gRPC service. It issues identity tokens to jobs, and manages the farm's signing keys
+//! and the external issuers that the farm trusts.
 
 use std::sync::Arc;
 
@@ -22,16 +23,15 @@ use crate::oidc::{self, Subject};
 use crate::replica::Replica;
 use crate::{access, auth};
 
-/// Longest audience of a token, bytes.
+/// Maximum length of a token's audience, in bytes.
 const AUDIENCE_BYTES_MAX: usize = 1_024;
 
-/// Signs for jobs, and keeps whose signatures count.
 #[derive(Debug)]
 pub(crate) struct OidcService {
     pub(crate) replica: Replica,
     pub(crate) documents: Arc<Documents>,
     pub(crate) secured: Secured,
-    /// Where the farm's keys are published.
+    /// The issuer URL under which the farm's public keys are published.
     pub(crate) issuer: Option<String>,
 }
 
@@ -48,7 +48,8 @@ impl Oidc for OidcService {
                 "the audience is too long: the limit is {AUDIENCE_BYTES_MAX} bytes"
             )));
         }
-        // A leader that was deposed knows of leases that are over, and of keys that were withdrawn.
+        // Without the barrier, a deposed leader could accept an expired lease or sign with a
+        // revoked key.
         self.replica.read_barrier().await?;
         let (lease, state) = (convert::lease(lease)?, self.replica.view());
         caller.holds(&state, lease)?;
@@ -63,7 +64,8 @@ impl Oidc for OidcService {
             Some(_) => return Err(none("the run is untrusted")),
             None => return Err(none("the run started before all coordinators supported projects")),
         };
-        // One that was planned before there were environments has asked nobody.
+        // A job planned before the farm supported environments has no deployment request, so nobody
+        // approved it.
         let is_unasked = state.feature_level() >= steading_core::LEVEL_SIXTH
             && state.request_of(job.id).is_none();
         let project = state.project(&run.definition.request.project);
@@ -167,8 +169,8 @@ impl OidcService {
         })
     }
 
-    /// The issuer, and a state with a key. That is made when it is first wanted, so that who has no
-    /// use for one never waits for it.
+    /// Returns the issuer URL and a state that has a signing key. The key is generated on first
+    /// use, so farms that do not use OIDC never wait for key generation.
     async fn signer(&self) -> Result<(String, Arc<State>), Status> {
         let (issuer, state) = (self.issuer()?, self.replica.view());
         if state.signing_key(token_time(&state)).is_none() {
@@ -238,7 +240,8 @@ fn issuer_of(
     }
     let keys = oidc::read_jwks(jwks).map_err(invalid)?;
     let audience = if audience.is_empty() { audience_of(pin) } else { audience };
-    // Coordinators below this level would drop both fields.
+    // Set `pinned` and `refreshed` only from feature level 14, because older coordinators would
+    // drop both fields.
     let refreshes = state.feature_level() >= steading_core::LEVEL_FOURTEENTH;
     let (pinned, refreshed) =
         (refreshes && keys_pinned, (refreshes && !keys_pinned).then(|| token_time(state)));

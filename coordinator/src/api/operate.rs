@@ -1,4 +1,5 @@
-//! The `Fleet` service: what operators see and want of agents.
+//! The `Fleet` gRPC service, with which operators list, cordon, drain, remove and quarantine
+//! agents, and resume a restored farm.
 
 use std::sync::Arc;
 
@@ -18,12 +19,11 @@ use crate::replica::{ProposeError, Replica};
 use crate::sessions::Sessions;
 use crate::takeover;
 
-/// Agents on a page that asks for no number.
+/// Agents per page if the request gives no page size.
 const PAGE_SIZE_DEFAULT: u32 = 100;
-/// Most agents on a page.
+/// Maximum number of agents per page.
 const PAGE_SIZE_MAX: u32 = 1_000;
 
-/// What operators ask for.
 #[derive(Clone, Debug)]
 pub(crate) struct FleetService {
     pub(crate) replica: Replica,
@@ -54,7 +54,8 @@ impl Fleet for FleetService {
     ) -> Answer<v1::ListAgentsResponse> {
         auth::principal(&request)?;
         let v1::ListAgentsRequest { page_size, page_token, name } = request.into_inner();
-        // What was acknowledged to an operator is seen by the next question.
+        // The barrier ensures that the list reflects every change already acknowledged to the
+        // operator.
         let state = self.replica.view_after_barrier().await?;
         let (connected, mut declined) = (self.sessions.connected(), self.sessions.unfit());
         let mut info = |agent: &Agent| {

@@ -1,4 +1,5 @@
-//! The `Pipelines` service.
+//! The `Pipelines` gRPC service, with which clients submit, watch, cancel, retry and delete runs,
+//! and read their logs.
 
 mod submit;
 
@@ -36,18 +37,17 @@ use crate::replica::{ProposeError, Replica};
 use crate::retry::{self, keys_that_failed, keys_to_plan_again, of_unknown_attempt};
 use crate::run_watch::RunWatch;
 
-/// Runs on a page that asks for no number.
+/// Runs per page if the request gives no page size.
 const PAGE_SIZE_DEFAULT: u32 = 50;
-/// Most runs on a page.
+/// Maximum number of runs per page.
 const PAGE_SIZE_MAX: u32 = 1_000;
-/// Submissions that are read at once for a page of runs.
+/// Number of submissions read concurrently for one page of runs.
 const FACTS_AT_ONCE: usize = 32;
-/// Most jobs that the answer to a retry names.
+/// Maximum number of job names in a retry response.
 const REPEATED_NAMES_MAX: usize = 5;
-/// Longest reason for a cancel, bytes.
+/// Maximum length of a cancellation reason, in bytes.
 const REASON_BYTES_MAX: usize = 1_000;
 
-/// What clients ask for.
 #[derive(Clone, Debug)]
 pub(crate) struct PipelinesService {
     pub(crate) replica: Replica,
@@ -63,9 +63,9 @@ pub(crate) struct PipelinesService {
     pub(crate) sources_are_local: bool,
     pub(crate) disk: Disk,
     pub(crate) prices: Arc<Prices>,
-    /// Owns the tasks behind streams.
+    /// Tracks the tasks that serve streaming calls.
     pub(crate) tasks: TaskTracker,
-    /// Ends the streams.
+    /// Ends all streaming calls at shutdown.
     pub(crate) stop: CancellationToken,
 }
 
@@ -112,7 +112,7 @@ impl Pipelines for PipelinesService {
         request: Request<v1::WatchRunRequest>,
     ) -> Answer<Self::WatchRunStream> {
         let caller = auth::caller(&request)?;
-        // Another replica, which wants to know what the leader alone does.
+        // The caller is a follower that needs progress and wait reasons, which only the leader has.
         if request.metadata().contains_key(HOP) {
             self.leadership.term()?;
         }
@@ -153,7 +153,7 @@ impl Pipelines for PipelinesService {
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
-        // One that names nothing means the run as it goes on since its last retry.
+        // A request without an ID applies to the run's current retry.
         let verb = if force { "force-cancel" } else { "cancel" };
         let request = identified(verb, &request_id, row, &permit)?;
         let proposal = match force {
@@ -212,7 +212,7 @@ impl Pipelines for PipelinesService {
             );
             return Err(Status::failed_precondition(why));
         }
-        // One that names nothing means this end of the run.
+        // A request without an ID applies to the run's most recent completion.
         let request = identified("retry", &request_id, row, &permit)?;
         let parsed = self.parsed(submission(row)).await?;
         let is_vouched = row.definition.tenancy.as_ref().is_some_and(|it| it.vouched);
@@ -246,7 +246,8 @@ impl Pipelines for PipelinesService {
                  feature level 9); start a new run"
             )));
         }
-        // Of a run that goes on, `apply` knows whether it is this request's work.
+        // If the run is in progress, `apply` determines whether this same request already restarted
+        // it.
         let repeated = retry::repeated(&state, row, if row.has_ended() { &again } else { &[] });
         if !redeploy
             && let Some((job, to)) = retry::unexpected_deploy(&needs, &state, row, &repeated)
@@ -294,7 +295,7 @@ impl Pipelines for PipelinesService {
     async fn read_log(&self, request: Request<v1::ReadLogRequest>) -> Answer<Self::ReadLogStream> {
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
-        // Where the agents send it.
+        // Agents send their logs to the leader, so only the leader can serve them.
         let term = self.leadership.term()?;
         let run = RunId::from_counter(request.run_id);
         let state = self.current().await?;
@@ -368,7 +369,7 @@ impl PipelinesService {
         Ok(blocking(move || documents.submission(&submission)).await??)
     }
 
-    /// The state with everything that was acknowledged before the call.
+    /// Returns a state that includes every change acknowledged before the call.
     pub(super) async fn current(&self) -> Result<Arc<State>, Status> {
         match self.replica.read_barrier().await {
             Ok(()) => Ok(self.replica.view()),
@@ -377,8 +378,8 @@ impl PipelinesService {
         }
     }
 
-    /// The state to begin a watch with: the leader's, or that of a replica which has seen
-    /// what the client has. One that is behind is waited for, for a while.
+    /// Returns the state from which to start a watch. A follower waits up to `LEADER_WAIT` until it
+    /// has the run and has caught up with the client's `token`.
     async fn known(&self, caller: &Caller, run: RunId, token: u64) -> Result<Arc<State>, Status> {
         if self.leadership.term().is_ok() {
             return self.current().await;
@@ -396,12 +397,13 @@ impl PipelinesService {
                 }
             }
         };
-        // The leader alone can say that there is no such run.
+        // Redirect to the leader on timeout, because only the leader can confirm that a run does
+        // not exist.
         tokio::time::timeout(LEADER_WAIT, known).await.map_err(|_| self.leadership.refusal())
     }
 
-    /// What the submission says of the run. One that is lost leaves gaps, and the run
-    /// can be looked at all the same.
+    /// Loads the run's display details from its submission. If the submission is lost, returns
+    /// empty details so that the run can still be viewed.
     async fn facts(&self, run: RunId, (space, digest): (Space, Digest)) -> Arc<Facts> {
         let documents = self.documents.of(space);
         if let Some(facts) = documents.facts_known(&digest) {
@@ -440,7 +442,8 @@ fn submission(run: &Run) -> (Space, Digest) {
     (run.definition.space(), run.definition.submission)
 }
 
-/// The request to `verb` the run. Without an `id`, it is named after the run and its retries.
+/// Builds the idempotency record for applying `verb` to the run. An empty `id` is derived from the
+/// run's ID and retry count.
 fn identified(verb: &str, id: &str, run: &Run, permit: &Permit) -> Result<Identified, Status> {
     let unnamed = format!("{verb}-{}-{}", run.id.counter(), run.retries);
     let id = convert::parse("request_id", if id.is_empty() { &unnamed } else { id })?;
@@ -449,7 +452,7 @@ fn identified(verb: &str, id: &str, run: &Run, permit: &Permit) -> Result<Identi
     Ok(Identified { project: permit.name().clone(), principal: permit.principal()?, id, body })
 }
 
-/// One page of runs, newest first, and the token of the next.
+/// Returns one page of runs, newest first, and the token for the next page.
 fn page<'a>(
     state: &'a State,
     caller: &Caller,

@@ -1,4 +1,4 @@
-//! The `Projects` service.
+//! The `Projects` gRPC service: projects, grants, secrets and variables.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,12 +20,11 @@ use crate::intake::documents::Documents;
 use crate::intake::submission::is_entry_name;
 use crate::replica::{ProposeError, Replica};
 
-/// Projects on a page: each may have 13 KiB.
+/// Projects per page. Each project can take up to 13 KiB.
 const PAGE_SIZE: usize = 200;
-/// Most losses that are told.
+/// Maximum number of lost permissions listed in a `SetGrant` response.
 const LOSSES_MAX: usize = 1_000;
 
-/// What admins and those who manage projects ask for.
 #[derive(Clone, Debug)]
 pub(crate) struct ProjectsService {
     pub(crate) replica: Replica,
@@ -167,7 +166,8 @@ impl Projects for ProjectsService {
             && !state.has_grant(&client)
             && caller.role != Role::Admin
         {
-            // It would keep the name from whoever is to join with it.
+            // A grant reserves the name, which would prevent its intended owner from joining under
+            // it.
             return Err(Status::permission_denied(
                 "no user has joined under this name: have the user join first, or ask an admin \
                  to add the grant",
@@ -227,11 +227,12 @@ impl Projects for ProjectsService {
         let request = request.into_inner();
         let (of, kind) = (name(&request.project)?, kind(request.kind())?);
         let project_is_new = state.project(&of).is_none();
-        // A new project has no environment.
+        // A name with `/` belongs to an environment, which a new project cannot have.
         let may_be_first = request.value.is_some() && !request.name.contains('/');
         if may_be_first && state.is_open() && manages(&state, &caller, ANY) {
-            // The first secret may come before the first run. Where projects are made on purpose, a
-            // mistyped name would leave a leaked value in use.
+            // On an open farm, the first secret may be set before the first run creates the
+            // project. Other farms do not create the project here, because a mistyped project name
+            // would silently leave a leaked secret in use.
             access::open(&self.replica, &caller, &of).await?;
         }
         let state = self.replica.view();
@@ -246,7 +247,8 @@ impl Projects for ProjectsService {
             && rules.is_none_or(|it| it.policy.takes_anybody());
         let before =
             state.values_of(project.id, environment, kind).find(|(known, _)| *known == own);
-        // Who replaces a value does not open it to more runs by forgetting an option.
+        // Inherit `trusted_only`, so that forgetting the option when replacing a secret does not
+        // expose it to more runs.
         let was_trusted_only = before.is_some_and(|(_, it)| it.definition.trusted_only);
         let trusted_only = request.trusted_only.unwrap_or(was_trusted_only);
         // A new value may have more rights than the old one, so this flag is not inherited.
@@ -280,7 +282,7 @@ impl Projects for ProjectsService {
 }
 
 impl ProjectsService {
-    /// Who asks, and the state with everything that was acknowledged before.
+    /// Returns the caller, and a state that includes every change acknowledged before the call.
     async fn current<T>(&self, request: &Request<T>) -> Result<(Caller, Arc<State>), Status> {
         Ok((auth::caller(request)?, access::current(&self.replica).await?))
     }
@@ -326,7 +328,8 @@ fn manages(state: &State, caller: &Caller, project: &str) -> bool {
     access::rights(state, caller, project).is_some_and(|it| it.right == Right::Manage)
 }
 
-/// Who can no longer do in `of`, which may be all projects, what they did.
+/// Lists the clients that a grant change would stop from running workflows or lock out entirely.
+/// `of` is a project name or `ANY`.
 fn losses(before: &State, after: &State, of: &str) -> Vec<v1::Grant> {
     let right = |state: &State, who, project| state.rights(who, project).map(|it| it.right);
     let runs = before.runs_newest_first().map(|run| &run.definition.request);

@@ -1,4 +1,4 @@
-//! The `Promotion` service.
+//! The `Promotion` gRPC service: environments, approvals, releases, rollouts and the audit trail.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::promotion::windows::Window;
 use crate::promotion::{Promoter, views};
 use crate::{access, auth};
 
-/// Releases on a page that asks for no number, and at most.
+/// Releases per page if the request gives no page size.
 const PAGE_SIZE_DEFAULT: u32 = 50;
 const PAGE_SIZE_MAX: u32 = 500;
 
@@ -40,7 +40,8 @@ impl v1::promotion_server::Promotion for PromotionService {
             && state.rights(steading_core::ANY, steading_core::PROJECT_DEFAULT).is_some()
             && caller.role == Role::Admin
         {
-            // In a farm of one team the first environment may come before the first run.
+            // On a single-team farm, the first environment may be created before the first run
+            // creates the project.
             access::open(&self.0.replica, &caller, &of).await?;
         }
         let by = caller.principal()?;
@@ -177,7 +178,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             return Ok(self.keys(None));
         }
         let (_, project, _) = self.permit(auth::caller(&request)?, name, Right::Read).await?;
-        // Verifiers get the keys before the first release.
+        // Create the keys now, so that verifiers can fetch them before the first release.
         for trusted in [true, false] {
             self.0.project_signer(project.id, trusted).await?;
         }
@@ -291,7 +292,8 @@ impl v1::promotion_server::Promotion for PromotionService {
 }
 
 impl PromotionService {
-    /// The state as the group has it, once it may have environments.
+    /// Returns the state after a read barrier. Fails if the feature level does not support
+    /// environments.
     async fn current(&self) -> Result<Arc<State>, Status> {
         access::current_at(
             &self.0.replica,
@@ -326,7 +328,8 @@ impl PromotionService {
         Ok(self.0.replica.propose(change.into()).await.map(drop)?)
     }
 
-    /// A refusal leaves no trace by itself.
+    /// Passes `answer` through, and records it in the audit trail if it is a refusal. A refused
+    /// request would otherwise leave no record.
     async fn counted<T: Send>(&self, by: &Principal, answer: Result<T, Status>) -> Answer<T> {
         if let Err(status) = &answer
             && matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied)
@@ -356,7 +359,7 @@ impl PromotionService {
         })
     }
 
-    /// The shared keys, followed by the keys of `project`.
+    /// Lists the farm's shared release keys, followed by the keys of `project`.
     fn keys(&self, project: Option<ProjectId>) -> Response<v1::ReleaseKeys> {
         let state = self.0.replica.view();
         let own = project.into_iter().flat_map(|it| state.project_keys(it));

@@ -1,4 +1,7 @@
-//! `ReadLog`: the bytes of an attempt's log streams, while it runs and after.
+//! The `ReadLog` RPC, which streams an attempt's logs while it runs and after it ends.
+//!
+//! A log starts as local files and ends up as blobs in the store. The reader tracks an offset per
+//! stream, so that it can switch between the two at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt as _;
@@ -24,46 +27,48 @@ use crate::leadership::Term;
 use crate::logs::{Logs, PAUSED_NOTICE, TRUNCATED_NOTICE};
 use crate::replica::Replica;
 
-/// Bytes of one message.
+/// Maximum log bytes per message.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Bytes read in one go.
+/// Maximum log bytes per blocking read.
 const READ_BYTES: usize = 128 << 10;
-/// Chunks that wait for a slow client, beside those that were read. There may be thousands
-/// who do not read.
+/// Chunks buffered for a slow client, in addition to the batch being sent. Kept small because
+/// thousands of clients may be stalled.
 const SENT_MAX: usize = 2;
 
-/// Why nothing is left of an attempt without a result.
+/// Notice for an attempt that has neither a result nor a log.
 const NOTHING_KEPT: &str = "no log is available: the attempt ended without a result, and either \
      it printed nothing or the coordinator that had the log is unavailable";
 
-/// The same of one that was cancelled: as a rule before its turn at its agent.
+/// Notice for a cancelled attempt without a log. Usually the agent had not started the attempt.
 const CANCELLED: &str = "no log is available: the attempt was cancelled";
 
-/// One client that reads the log of one job.
+/// Streams one job's log to one client.
 #[derive(Debug)]
 pub(super) struct LogReader {
     replica: Replica,
     source: Source,
     changes: watch::Receiver<u64>,
     job: JobId,
-    /// The attempt asked for; none: the last one, and with `follow` those after it.
+    /// The requested attempt. `None` selects the latest attempt and, with `follow`, any later
+    /// attempts.
     asked: Option<u32>,
     /// The attempt being read.
     attempt: Option<u32>,
-    /// How far each of its streams was sent.
+    /// Bytes sent so far for each stream of the current attempt.
     offsets: BTreeMap<u32, u64>,
-    /// What the origin has of the attempt being read, once it is over without a result.
+    /// The index of the logs saved in the object store for an attempt that ended without a result.
+    /// The outer `None` means that the index has not been looked up yet.
     kept: Option<Option<Index>>,
-    /// It was said that nothing of the attempt is left.
+    /// Whether the client has received a notice that this attempt's log is missing or incomplete.
     told: bool,
     /// The streams of the running attempt that were reported as truncated.
     paused: BTreeSet<u32>,
-    /// Why the attempt's result cannot be had.
+    /// The error from reading the attempt's result, if any.
     no_result: Option<DocumentError>,
     follow: bool,
 }
 
-/// Where the bytes come from.
+/// The local log files and the blob store of one run.
 #[derive(Clone, Debug)]
 struct Source {
     documents: ProjectDocuments,
@@ -74,7 +79,7 @@ struct Source {
 impl LogReader {
     /// # Errors
     ///
-    /// NOT_FOUND: no such job in the run, or no such attempt.
+    /// `NOT_FOUND` if the run has no such job, or the job has no such attempt.
     pub(super) fn new(
         replica: Replica,
         documents: ProjectDocuments,
@@ -128,7 +133,8 @@ impl LogReader {
             let Some(job) = state.job(self.job) else {
                 return Ok(());
             };
-            // Who follows a job that was retried waits for what it says this time.
+            // When following a retried job, wait for the new attempt instead of showing the
+            // previous one.
             let has_one = if self.follow { job.has_begun() } else { job.attempts > 0 };
             let Some(attempt) = self.attempt.or(has_one.then_some(job.attempts)) else {
                 if !self.follow || job.outcome().is_some() || !self.changed(None).await {
@@ -139,17 +145,19 @@ impl LogReader {
             self.attempt = Some(attempt);
             let work = Work { job: self.job, attempt };
             let live = state.lease(work).is_some();
-            // Before the read, so that what is appended after it is heard of.
+            // Subscribe before reading, so that no later append is missed.
             let appended = (live && self.follow).then(|| self.source.logs.follow(work));
             let blobs = self.log_blobs(&state, work, live).await?;
             let had_some = blobs.values().any(|blob| blob.size > 0);
-            // Before the read, because the markers are removed together with the files.
+            // Check for truncation before reading, because the markers are removed together with
+            // the files.
             let truncated = self.truncated(work, &blobs).await?;
             let before = self.offsets.clone();
             if !self.send_new(sender, work, blobs.clone()).await? {
                 return Ok(());
             }
-            // Its files may have gone while they were read: the rest is where the log lies now.
+            // The local files may have been removed during the read. Look up the log's current
+            // location and read the remainder.
             let now = self.replica.view();
             let has_ended = live && now.lease(work).is_none();
             if has_ended || (!live && self.offsets != before) {
@@ -157,7 +165,7 @@ impl LogReader {
                 continue;
             }
             let is_lost = self.offsets.is_empty() && !self.told && truncated.is_empty();
-            // A store that is away has lost nothing.
+            // Do not report the log as lost if the store is merely unavailable.
             let is_away = |error: &mut DocumentError| matches!(error, DocumentError::Store(_));
             if let Some(away) = self.no_result.take_if(is_away).filter(|_| is_lost) {
                 return Err(away.into());
@@ -201,22 +209,23 @@ impl LogReader {
         }
     }
 
-    /// Whether nothing more will come once this attempt is over.
+    /// Whether the stream should end after `attempt`.
     fn ends_with(&self, job: &Job, attempt: u32) -> bool {
         self.asked.is_some() || (job.outcome().is_some() && job.attempts == attempt)
     }
 
-    /// Waits for appends, or for a change of the run. False: neither will ever come.
+    /// Waits for a log append or a change to the run. Returns false if no more changes can arrive.
     async fn changed(&mut self, mut appended: Option<watch::Receiver<u64>>) -> bool {
         tokio::select! {
-            // An error is a change as well: the attempt's log was closed.
+            // An error means that the attempt's log was closed, which also counts as a change.
             _ = if_any(appended.as_mut().map(watch::Receiver::changed)) => true,
             changed = self.changes.changed() => changed.is_ok(),
         }
     }
 
-    /// Complete logs that the attempt's result names: for what a crash took of the files. Of
-    /// one that is forgotten, or never was, what a coordinator kept.
+    /// Returns the log blob of each stream, for use when the local files are gone or incomplete.
+    /// The digests come from the attempt's result. If the state has no result for the attempt, they
+    /// come from the index that a coordinator saved.
     async fn log_blobs(
         &mut self,
         state: &State,
@@ -233,7 +242,7 @@ impl LogReader {
             return Ok(index.map(Index::blobs).unwrap_or_default());
         };
         let documents = self.source.documents.clone();
-        // A result that is lost takes nothing from the files.
+        // The local files can still be read if the result is lost.
         let facts = blocking(move || documents.result(&digest)).await?;
         let logs = facts.as_ref().map(|facts| facts.logs.clone()).unwrap_or_default();
         self.no_result = facts.err();
@@ -260,7 +269,7 @@ impl LogReader {
         .await?
     }
 
-    /// The streams that were not sent whole and have had no notice yet, each with its notice.
+    /// Returns a notice for each stream that is incomplete and has not been reported yet.
     fn incomplete(
         &mut self,
         blobs: &BTreeMap<u32, Digest>,
@@ -277,7 +286,8 @@ impl LogReader {
         let short = blobs.iter().filter_map(|(stream, blob)| {
             let why = match self.offsets.get(stream).copied().unwrap_or(0) {
                 sent if sent >= blob.size => return None,
-                // This notice in the job's own stream would apply to all streams.
+                // Skip the job's own stream, because clients apply a notice in that stream to all
+                // streams.
                 0 if *stream == JOB_LOG_STREAM => return None,
                 0 => "a step's log is no longer available: the store evicted or lost it",
                 _ => TRUNCATED_NOTICE,
@@ -300,7 +310,8 @@ impl LogReader {
             .is_ok()
     }
 
-    /// Sends all that is there beyond the offsets. False: the client is gone.
+    /// Sends all available bytes beyond the current offsets. Returns false if the client has
+    /// disconnected.
     async fn send_new(
         &mut self,
         sender: &Sender<v1::LogChunk>,
@@ -325,7 +336,7 @@ impl LogReader {
 }
 
 impl Source {
-    /// The next chunks, stream by stream. Blocks.
+    /// Reads up to `READ_BYTES` beyond `offsets`, one stream after another. Blocks on I/O.
     fn read(
         &self,
         work: Work,
@@ -349,7 +360,7 @@ impl Source {
                     }
                     false => Vec::new(),
                 };
-                // The file may just have gone, for its log is a blob by now.
+                // The file may have just been replaced by a blob.
                 if let Some(blob) = blobs.get(&stream).filter(|_| data.is_empty()) {
                     data = self.read_blob(blob, offset, max)?;
                 }
@@ -371,7 +382,7 @@ impl Source {
         Ok(chunks)
     }
 
-    /// Bytes of a log that is a blob; none where it is lost as well.
+    /// Reads part of a log blob. Returns no bytes if the blob is missing.
     fn read_blob(&self, blob: &Digest, offset: u64, max: usize) -> Result<Vec<u8>, Status> {
         if offset >= blob.size {
             return Ok(Vec::new());

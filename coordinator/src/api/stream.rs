@@ -1,4 +1,4 @@
-//! A stream of answers that a task beside the call makes.
+//! Runs the producer of a streaming gRPC response as a tracked background task.
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -10,8 +10,11 @@ use crate::answer::{Answers, stops};
 
 pub(super) type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// What `work` sends, of which `waiting_max` wait for a slow reader. It is dropped when the reader
-/// goes, at `refusal` and at `stop`; the reader is told why, as of its error.
+/// Spawns `work` and returns the stream of messages that it sends, buffering up to `waiting_max`
+/// for a slow client.
+///
+/// `work` is dropped when the client disconnects, `refusal` completes or `stop` is cancelled. In
+/// the last two cases, and if `work` fails, the stream ends with an error status.
 pub(super) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + Send + 'static>(
     (tasks, stop): (&TaskTracker, CancellationToken),
     waiting_max: usize,
@@ -28,7 +31,7 @@ pub(super) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + 
             () = stop.cancelled() => Err(stops()),
         };
         if let Err(status) = ended {
-            // Full: the reader sees the stream end.
+            // If the channel is full, the client just sees the stream end.
             let _ = sender.try_send(Err(status));
         }
     });

@@ -1,4 +1,7 @@
-//! `WatchRun`: the rows of a run as they change.
+//! The `WatchRun` RPC, which streams changes to a run and its jobs.
+//!
+//! Each event is computed from the current state and the client's resume token. A slow client
+//! therefore skips intermediate states, and no backlog builds up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -24,49 +27,51 @@ use crate::mirror::Mirrored;
 use crate::progress::Progress;
 use crate::replica::Replica;
 
-/// Least time between two events, unless the run has ended: a thousand changes become
-/// thirty events a second.
+/// Minimum interval between events until the run ends. Limits a watch to about 30 events per
+/// second.
 const COALESCE: Duration = Duration::from_millis(30);
-/// Events that wait for a slow client, beside the one that is made. It then gets what is
-/// newest. There may be thousands who do not read.
+/// Events buffered for a slow client, in addition to the event being sent. Kept small because
+/// thousands of clients may be stalled.
 const EVENTS_MAX: usize = 1;
-/// Most jobs of one event.
+/// Maximum number of jobs per event.
 const JOBS_PER_EVENT_MAX: usize = 250;
 
-/// How often it is looked at what queued jobs wait for. Also how long they have waited
-/// before anything is said of it: at first an agent may be about to come.
+/// Interval between updates of wait reasons. Also the delay before the first update, because an
+/// agent may be about to connect.
 const WAITS_PERIOD: Duration = Duration::from_secs(1);
 
-/// When a watch that begins now looks for the first time at what jobs wait for.
+/// The time of the first wait reason update for a watch that starts now.
 pub(super) fn first_look() -> Instant {
     Instant::now() + WAITS_PERIOD
 }
 
-/// One client that watches one run.
+/// Streams one run's changes to one client.
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub(super) replica: Replica,
     pub(super) progress: Arc<Progress>,
-    /// Subscribed before the state is read for the first time.
+    /// Must be subscribed before the state is first read, so that no change is missed.
     pub(super) changes: watch::Receiver<u64>,
     pub(super) run: RunId,
     pub(super) token: u64,
-    /// Of the version that was not told whole, the last job that was.
+    /// The version and ID of the last job sent, while a set of changes is split across several
+    /// events.
     pub(super) told: Option<(u64, JobId)>,
     pub(super) progress_seen: u64,
-    /// What the leader says, where that is another replica.
+    /// Progress and wait reasons mirrored from the leader, if this coordinator is a follower.
     pub(super) mirrored: Arc<Mirrored>,
     pub(super) mirrored_seen: u64,
     pub(super) facts: Arc<Facts>,
     pub(super) waits: Waits,
-    /// What was told of jobs that wait.
+    /// The wait reasons last sent to the client.
     pub(super) waiting: BTreeMap<JobId, super::explain::Waiting>,
-    /// When to look again.
+    /// When to recompute the wait reasons.
     pub(super) waits_due: Instant,
 }
 
 impl Watcher {
-    /// Ends when this replica is `alone`: others may know more of the run.
+    /// Starts the watch. It ends with a redirect when `alone` completes, because a coordinator that
+    /// is cut off from the cluster may have stale state.
     pub(super) fn stream(
         self,
         tasks: &TaskTracker,
@@ -80,7 +85,7 @@ impl Watcher {
         })
     }
 
-    /// Ends with the run, or when the client is gone.
+    /// Sends events until the run ends or the client disconnects.
     async fn send_events(mut self, sender: &Sender<v1::WatchRunEvent>) {
         let mut first = true;
         loop {
@@ -88,13 +93,13 @@ impl Watcher {
             let state = self.replica.view();
             let Some(row) = state.run(self.run) else {
                 let gone = Status::not_found(format!("`{}` was deleted by retention", self.run));
-                // The client is gone as well.
+                // A send error means that the client has disconnected.
                 let _ = sender.send(Err(gone)).await;
                 return;
             };
             let (event, is_whole) = self.event(&state, row, first);
             let ended = row.has_ended();
-            // It would be kept for as long as the client does not read.
+            // Release the snapshot before sending, or a stalled client would keep it in memory.
             drop(state);
             if let Some(event) = event {
                 self.token = event.token;
@@ -115,8 +120,8 @@ impl Watcher {
         }
     }
 
-    /// What changed since the token, oldest change first, and whether that is all. Jobs that
-    /// run come along with the last event if something was said of their steps.
+    /// Builds the next event from the changes since the token, oldest first. The flag is false if
+    /// more changes remain. Step progress is included only in the last event of a series.
     fn event(
         &mut self,
         state: &State,
@@ -127,7 +132,7 @@ impl Watcher {
         let mut changed = state.jobs_of_changed_since(self.run, self.token).filter(is_new);
         let chunk: Vec<&Job> = changed.by_ref().take(JOBS_PER_EVENT_MAX).collect();
         let is_whole = changed.next().is_none();
-        // First, so that a job that was just queued is told with what it waits for.
+        // Update the wait reasons first, so that a newly queued job is sent with its reason.
         let mut anew = if is_whole && !first { self.told_anew(state, row) } else { Vec::new() };
         anew.retain(|told| chunk.iter().all(|job| job.id.counter() != told.job_id));
         let mut jobs: Vec<v1::Job> = chunk.iter().map(|job| self.wire(state, job)).collect();
@@ -135,8 +140,8 @@ impl Watcher {
         let run = convert::run(state, row, &self.facts);
         if !is_whole {
             self.told = chunk.last().map(|job| (job.version, job.id));
-            // Other jobs of the same version come in the next event, and who resumes must not
-            // miss them. The conclusion is told with the last event.
+            // Hold the token back by one version, so that a resuming client does not miss the
+            // remaining jobs of that version. Only the last event carries the run's conclusion.
             let run = v1::Run { conclusion: v1::Conclusion::Unspecified.into(), ..run };
             let token = last.saturating_sub(1).max(self.token);
             return (Some(v1::WatchRunEvent { token, run: Some(run), jobs }), false);
@@ -151,7 +156,8 @@ impl Watcher {
         (Some(v1::WatchRunEvent { token, run: Some(run), jobs }), true)
     }
 
-    /// Jobs whose rows did not change, but of whose steps or waits something was said.
+    /// Returns the jobs whose rows are unchanged but that have new step progress or a new mirrored
+    /// wait reason.
     fn progressed(&mut self, state: &State) -> Vec<v1::Job> {
         let (leases, seen) = self.progress.changed_since(self.run, self.progress_seen);
         self.progress_seen = seen;
@@ -164,7 +170,8 @@ impl Watcher {
         unchanged.map(|job| self.wire(state, job)).collect()
     }
 
-    /// Queued jobs that wait for something else by now.
+    /// Recomputes the wait reasons if they are due, and returns the queued jobs whose reason
+    /// changed.
     fn told_anew(&mut self, state: &State, row: &Run) -> Vec<v1::Job> {
         if row.has_ended() || row.counts.queued() == 0 || self.waits_due > Instant::now() {
             return Vec::new();
@@ -187,8 +194,8 @@ impl Watcher {
         wire
     }
 
-    /// Until something changed, and [`COALESCE`] is over or the run has ended. False
-    /// where nothing will ever change.
+    /// Waits for a change, and then until [`COALESCE`] has elapsed or the run has ended. Returns
+    /// false if no more changes can arrive.
     async fn wait(&mut self) -> bool {
         let earliest = Instant::now() + COALESCE;
         let queued = self.replica.view().run(self.run).is_some_and(|run| run.counts.queued() > 0);

@@ -1,4 +1,5 @@
-//! The connections that there are, so that those of a denied member, or with a certificate that is over, can be ended.
+//! Tracks open connections, so that a connection can be closed when its identity is denied or its
+//! certificate expires.
 
 use parking_lot::Mutex;
 use steading_base::now_ms;
@@ -6,31 +7,35 @@ use steading_core::{State, serial_subject, subject};
 use steading_model::Role;
 use steading_proto::tls::Peer;
 
-/// Connections after which those that have ended are forgotten.
+/// Closed connections are pruned whenever the list grows to a multiple of this size.
 const SWEEP_EVERY: usize = 256;
 
-/// Open connections, by who is at the other end, and whether their certificate was good when they began.
+/// The open connections, each with its peer and whether the peer's certificate was valid at
+/// connection time.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     open: Mutex<Vec<(Peer, bool)>>,
-    /// While blobs are to be had from other coordinators only: the connections that have asked here.
+    /// Set while this coordinator cannot use the object store. Holds the kind of blob request to
+    /// redirect, and the connections that have been redirected.
     turned_away: Mutex<Option<(Turned, Vec<Peer>)>>,
 }
 
-/// Who is sent to another coordinator.
+/// Which blob requests are redirected to another coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Turned {
     Writers,
     All,
 }
 
-/// By the clock, which may leap: a connection's own timer stands still while its machine sleeps.
+/// Checks expiry against the wall clock, because a connection's own expiry timer stops while the
+/// machine is suspended.
 fn is_good(peer: &Peer) -> bool {
     peer.certified.as_ref().is_some_and(|it| it.not_after.as_ms() > now_ms())
 }
 
 impl Connections {
-    /// Notes a connection. Bounded by the connections that are open.
+    /// Records a new connection. Closed connections are pruned, so the list is bounded by the
+    /// number of open connections.
     pub(crate) fn add(&self, peer: Peer) {
         let mut peers = self.open.lock();
         if peers.len() % SWEEP_EVERY == SWEEP_EVERY - 1 {
@@ -40,8 +45,10 @@ impl Connections {
         peers.push((peer, was_good));
     }
 
-    /// Which of those who ask for blobs are to go to another coordinator from now on. What they have asked
-    /// before may hang: their connections end, and the next ones are made to others first.
+    /// Sets which blob requests are redirected to another coordinator; `None` stops redirecting.
+    ///
+    /// Requests in flight may be stuck, so their connections are closed. Clients then try other
+    /// coordinators first.
     pub(crate) fn turn_away(&self, who: Option<Turned>) {
         let mut turned = self.turned_away.lock();
         let (before, asked) = turned.take().unzip();
@@ -49,14 +56,16 @@ impl Connections {
             true => Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone())),
             false => asked.unwrap_or_default(),
         };
-        // Until all may come back: a store that hangs and refuses in turns would end connections each time.
+        // Never narrow the redirect until it is lifted entirely. Otherwise an object store that
+        // alternates between hanging and refusing would close all connections on each change.
         *turned = who.and(who.max(before)).map(|who| (who, Vec::new()));
         let is_ours =
             |it: &Peer| it.certified.as_ref().is_some_and(|it| it.id.role() == Role::Coordinator);
         ended.iter().filter(|it| !is_ours(it)).for_each(|it| it.close.cancel());
     }
 
-    /// Whether the peer, who asks for blobs, is turned away. It has a moment to hear that.
+    /// Whether this peer's blob request must be redirected. If so, the next call of `set_redirect`
+    /// closes the connection, which leaves time to deliver the error.
     pub(crate) fn turns_away(&self, peer: &Peer, writes: bool) -> bool {
         let mut turned = self.turned_away.lock();
         let Some((_, asked)) = turned.as_mut().filter(|(who, _)| writes || *who == Turned::All)
@@ -69,7 +78,7 @@ impl Connections {
         true
     }
 
-    /// Ends the connections of those whom nobody is to believe.
+    /// Closes the connections whose identity is denied or whose certificate has expired.
     pub(crate) fn cut_off_denied(&self, state: &State) {
         let mut peers = self.open.lock();
         peers.retain(|(peer, was_good)| {

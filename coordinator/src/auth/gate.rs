@@ -1,4 +1,5 @@
-//! In front of every service: who calls, and whether they may.
+//! Middleware in front of every gRPC service that authenticates the caller and checks that the
+//! caller's role may call the method.
 
 use std::sync::Arc;
 
@@ -17,23 +18,24 @@ use super::table::{ADMINS, is_of_the_door, who};
 use super::{Caller, Connections, ON_BEHALF_OF};
 use crate::replica::Replica;
 
-/// How a listener knows who calls.
+/// How a listener authenticates its callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Who can connect at all may do everything: a Unix socket, memory, or a loopback
-    /// address that was allowed on purpose.
+    /// Any caller that can connect has full access. Used for Unix sockets, in-memory streams and
+    /// explicitly allowed loopback addresses.
     Local,
-    /// By the certificate of the connection.
+    /// Callers are identified by their TLS client certificate.
     Certificates,
-    /// The HTTP door of this process, which has to say in whose name it asks.
+    /// Requests come from this process's web server, which must name the user in the `ON_BEHALF_OF`
+    /// header.
     Door,
 }
 
-/// Lets through what the table allows.
+/// Middleware that admits only the calls allowed by the `method_roles` table.
 #[derive(Clone, Debug)]
 pub(crate) struct Gate {
     pub(crate) trust: Trust,
-    /// Knows who is denied.
+    /// Provides the state, which lists denied identities.
     pub(crate) replica: Replica,
     pub(crate) connections: Arc<Connections>,
 }
@@ -47,7 +49,8 @@ impl Gate {
             return Err(Status::unimplemented(format!("unknown method `{path}`")));
         };
         let role = caller.as_ref().map(|caller| caller.role);
-        // Within one machine replicas show no certificates to each other.
+        // Replicas on the same machine connect without certificates, so local callers may call
+        // every method.
         let everything = self.trust == Trust::Local && caller == Some(Caller::local());
         if !everything && !who.includes(role) {
             return Err(match &caller {
@@ -78,7 +81,7 @@ impl Gate {
         Ok(())
     }
 
-    /// Who calls; none: somebody without a certificate.
+    /// Identifies the caller. Returns `None` for an anonymous caller.
     fn caller(&self, request: &Request<Body>) -> Result<Option<Caller>, Status> {
         let direct = match self.trust {
             Trust::Door if !request.headers().contains_key(ON_BEHALF_OF) => return Ok(None),
@@ -116,7 +119,8 @@ impl Gate {
         }
     }
 
-    /// Whether a certificate that is good is to be believed.
+    /// Checks a certificate that passed the TLS handshake for denial, expiry, key replacement and
+    /// removal from the cluster.
     fn check(&self, state: &State, shown: &Certified, path: &str) -> Result<(), Status> {
         let (role, id) = (shown.id.role(), shown.id.id());
         let denial = state.denial(&subject(role, id));
@@ -127,13 +131,14 @@ impl Gate {
         if shown.guest {
             return check_guest(shown, path, now);
         }
-        // The leader alone knows when a key was used last, and others say who that is.
+        // Only the leader has an up-to-date record of the key's last use. Followers let the request
+        // through, so that it reaches the leader.
         let may_return =
             || !self.replica.standing().borrow().leads || may_return(state, shown, now);
         if shown.not_after <= now && !(path == RENEWS && may_return()) {
             return Err(expired(role, id));
         }
-        // Somebody with a token that was bound to the name took it since.
+        // A different key has since taken over this name, using a join token bound to the name.
         if state.member(role, id).is_some_and(|member| member.key != shown.key.0) {
             return Err(match self.replica.standing().borrow().leads {
                 true => Status::permission_denied(format!(
@@ -146,8 +151,8 @@ impl Gate {
                 ),
             });
         }
-        // Who was removed is told so, and is of no more use: neither is its certificate
-        // renewed, nor does anybody speak through it.
+        // A removed coordinator may call only the methods that notify it of its removal. It cannot
+        // renew its certificate or forward requests.
         let left = role == Role::Coordinator && self.has_left(state, id);
         match left && !TOLD_THAT_THEY_LEFT.iter().any(|told| path.starts_with(told)) {
             true => Err(gone()),
@@ -155,11 +160,12 @@ impl Gate {
         }
     }
 
-    /// Whether this directory's replica was removed, and Raft needs it no more.
+    /// Whether the replica with this storage ID was removed and is no longer in the Raft
+    /// configuration.
     fn has_left(&self, state: &State, storage_id: &str) -> bool {
         match state.replica_by_storage(storage_id) {
             Some(row) => row.removed && !self.replica.membership().contains(row.id),
-            // Its row may be forgotten before its CA is.
+            // The replica's row may be deleted before its certificate authority is.
             None => state
                 .authority(storage_id)
                 .is_some_and(|authority| authority.retired != Timestamp::default()),
@@ -171,21 +177,23 @@ impl Gate {
     }
 }
 
-/// What needs the object store.
+/// Path prefixes of the methods that need the object store.
 const OF_BLOBS: [&str; 3] =
     ["/build.bazel.remote.", "/google.bytestream.", "/steading.v1.Pipelines/Submit"];
 
-/// Their methods that write to it, or come before one that does.
+/// Path suffixes of the methods that write to the object store or prepare a write.
 const WRITING: [&str; 5] =
     ["/Submit", "/FindMissingBlobs", "/BatchUpdateBlobs", "/Write", "/UpdateActionResult"];
 
-/// What a member may still call whose certificate is over.
+/// The only method that a member with an expired certificate may call.
 const RENEWS: &str = "/steading.v1.Join/Renew";
 
-/// For how long a call may be under way while its connection ends with the certificate, milliseconds.
+/// Grace period after a guest certificate expires, in milliseconds. A call in flight during this
+/// period gets a retryable error.
 const UNDER_WAY_MS: u64 = 2_000;
 
-/// A guest has its name beside whoever else has it, and for no longer than its certificate says.
+/// Checks a guest certificate, which is obtained with an identity token. A guest does not own its
+/// name exclusively, and must not extend its access beyond the certificate's lifetime.
 fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Status> {
     const OVER: &str = "the certificate has expired: log in again with a new identity token";
     if path == RENEWS {
@@ -206,8 +214,10 @@ fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Stat
     }
 }
 
-/// Whether a key was used lately enough to get another certificate: people are away for a weekend, and
-/// some keep the first one for ever, where nobody can write. Its coordinator may have left, but not have been denied.
+/// Whether an expired certificate may still be renewed, which requires that its key was used
+/// recently. This supports users who were away for a few days, and read-only setups that always
+/// present their first certificate. The issuing coordinator may have left the cluster, but must not
+/// be denied.
 pub(crate) fn may_return(state: &State, shown: &Certified, now: Timestamp) -> bool {
     let member = state.member(shown.id.role(), shown.id.id());
     let is_denied = |it: &Authority| state.is_denied(&subject(Role::Coordinator, &it.storage_id));
@@ -216,7 +226,8 @@ pub(crate) fn may_return(state: &State, shown: &Certified, now: Timestamp) -> bo
         && member.is_some_and(|it| it.key == shown.key.0 && now < it.until.plus_ms(RETURN_MS))
 }
 
-/// What coordinators are told that were removed; each of these looks at that itself.
+/// Methods that a removed coordinator may still call. Each handler checks for removal itself and
+/// reports it to the caller.
 const TOLD_THAT_THEY_LEFT: [&str; 2] =
     ["/steading.v1.Replication/", "/steading.v1.Cluster/AdmitReplica"];
 

@@ -1,8 +1,9 @@
-//! Who asks, and what they may ask. The one place that turns a request into an identity.
+//! Authentication and authorization. This is the only module that derives an identity from a
+//! request.
 //!
-//! A [`Gate`] stands in front of every service: it finds out who calls, looks the method
-//! up in the table ([`table`]), and puts the [`Caller`] into the request. What is not in
-//! the table nobody may call.
+//! A [`Gate`] wraps every service. The gate identifies the caller, checks the caller's role against
+//! the table in `method_roles`, and stores the [`Caller`] in the request. Methods that are missing
+//! from the table cannot be called.
 
 mod connections;
 mod gate;
@@ -22,19 +23,19 @@ pub(crate) use connections::{Connections, Turned};
 pub(crate) use gate::{Gate, Trust, may_return};
 pub use table::methods;
 
-/// Metadata of a request that was passed on by another replica: who asked, `ROLE/ID`.
-/// Believed from coordinators, and within this machine.
+/// Metadata key that carries the original caller of a forwarded request, as `ROLE/ID`. It is
+/// trusted only from coordinators and on local connections.
 pub(crate) const ON_BEHALF_OF: &str = "steading-on-behalf-of";
 
-/// The id of whoever reaches this process within its machine.
+/// The ID of a caller on a local connection.
 const LOCAL: &str = "local";
 
-/// Who sent a request. Its `Display` is `ROLE/ID`.
+/// The authenticated sender of a request. Displayed as `ROLE/ID`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
     pub(crate) role: Role,
     pub(crate) id: String,
-    /// What they showed, if it was they who connected.
+    /// The caller's certificate. `None` for local callers and forwarded requests.
     pub(crate) certified: Option<Arc<Certified>>,
 }
 
@@ -45,7 +46,7 @@ impl fmt::Display for Caller {
 }
 
 impl Caller {
-    /// Over a Unix socket, a loopback address in plain text, or in memory.
+    /// The caller on a local connection: a Unix socket, plaintext loopback or an in-memory stream.
     pub(crate) fn local() -> Self {
         Self { role: Role::Admin, id: LOCAL.to_owned(), certified: None }
     }
@@ -63,38 +64,40 @@ impl Caller {
         Some(Self { role, id: id.to_owned(), certified: None })
     }
 
-    /// Whether it is whoever reaches this process within its machine.
+    /// Whether the caller uses a local connection.
     pub(crate) fn is_local(&self) -> bool {
         self.role == Role::Admin && self.id == LOCAL
     }
 
-    /// A client's name is its own; that of others says what they are, so that no client has it.
+    /// Returns the name under which the caller's actions are recorded. Clients and the local admin
+    /// use their plain ID. Other callers use `ROLE:ID`, which no client name can match.
     ///
     /// # Errors
     ///
-    /// UNAUTHENTICATED.
+    /// UNAUTHENTICATED if the name is too long.
     pub(crate) fn principal(&self) -> Result<Principal, Status> {
         let is_own = self.role == Role::Client || self.is_local();
         let name = if is_own { self.id.clone() } else { format!("{}:{}", self.role, self.id) };
         name.parse().map_err(|_| Status::unauthenticated("the name in the certificate is too long"))
     }
 
-    /// Who is behind a principal that is no client's.
+    /// Splits a `ROLE:ID` principal. Returns `None` for a client's principal.
     pub(crate) fn of(principal: &Principal) -> Option<(Role, &str)> {
         let (role, id) = principal.as_str().split_once(':')?;
         Some((role.parse().ok()?, id))
     }
 
-    /// Whether it is an agent, and then its name. Others speak for any.
+    /// Returns the agent's name if the caller is an agent. Callers with other roles may act for any
+    /// agent.
     pub(crate) fn agent(&self) -> Option<&str> {
         (self.role == Role::Agent).then_some(self.id.as_str())
     }
 
-    /// May the caller speak as the agent of this name?
+    /// Checks that the caller may act as the agent called `name`.
     ///
     /// # Errors
     ///
-    /// PERMISSION_DENIED for another agent.
+    /// PERMISSION_DENIED if the caller is a different agent.
     pub(crate) fn speaks_for(&self, name: &str) -> Result<(), Status> {
         match self.agent() {
             Some(agent) if agent != name => Err(Status::permission_denied(format!(
@@ -104,11 +107,12 @@ impl Caller {
         }
     }
 
-    /// May the caller speak as the agent of this id?
+    /// Checks that the caller may act as the agent with this ID.
     ///
     /// # Errors
     ///
-    /// PERMISSION_DENIED for another agent, FAILED_PRECONDITION where there is none.
+    /// PERMISSION_DENIED if the caller is a different agent. FAILED_PRECONDITION if no agent has
+    /// this ID.
     pub(crate) fn is_agent(&self, state: &State, agent: AgentId) -> Result<(), Status> {
         if self.agent().is_none() {
             return Ok(());
@@ -117,12 +121,12 @@ impl Caller {
         self.speaks_for(&state.agent(agent).ok_or_else(unknown)?.definition.name)
     }
 
-    /// May the caller say what came of this lease, which may have passed to another
-    /// attempt since?
+    /// Checks that the caller holds or held this lease. The job may have moved on to a later
+    /// attempt.
     ///
     /// # Errors
     ///
-    /// As [`Caller::holds`].
+    /// See `check_holds_lease`.
     pub(crate) fn held(&self, state: &State, lease: Lease) -> Result<(), Status> {
         let number = u64::from(lease.work.attempt);
         let mut earlier = state.earlier_attempts(lease.work.job);
@@ -132,12 +136,12 @@ impl Caller {
         }
     }
 
-    /// May the caller say something of this lease?
+    /// Checks that the lease belongs to the job's latest attempt and to the caller.
     ///
     /// # Errors
     ///
-    /// FAILED_PRECONDITION where it is not known any more, and where another agent held it: what
-    /// others run is nobody's business.
+    /// FAILED_PRECONDITION if the lease is unknown or belongs to another agent. Both cases return
+    /// the same error, so an agent learns nothing about other agents' jobs.
     pub(crate) fn holds(&self, state: &State, lease: Lease) -> Result<(), Status> {
         if self.agent().is_none() {
             return Ok(());
@@ -155,22 +159,23 @@ impl Caller {
     }
 }
 
-/// Who sent the request, as the [`Gate`] found out.
+/// Returns the caller that the [`Gate`] stored in the request.
 ///
 /// # Errors
 ///
-/// UNAUTHENTICATED where the request came around it.
+/// UNAUTHENTICATED if the request did not pass through the gate.
 pub(crate) fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let caller = request.extensions().get::<Caller>();
     caller.cloned().ok_or_else(|| Status::unauthenticated("the request is not authenticated"))
 }
 
-/// The directory that a calling coordinator's certificate names; `None` where the caller
-/// is on this machine and shows none, and is believed whatever it says.
+/// Returns the storage ID in the calling coordinator's certificate. Returns `None` for a local
+/// caller, which has no certificate and may act as any coordinator.
 ///
 /// # Errors
 ///
-/// UNAUTHENTICATED, and PERMISSION_DENIED for who is no coordinator.
+/// UNAUTHENTICATED if the request has no caller. PERMISSION_DENIED if the caller is not a
+/// coordinator.
 pub(crate) fn coordinator<T>(request: &Request<T>) -> Result<Option<String>, Status> {
     let caller = caller(request)?;
     match caller.role {
@@ -182,7 +187,7 @@ pub(crate) fn coordinator<T>(request: &Request<T>) -> Result<Option<String>, Sta
     }
 }
 
-/// In whose name the request is made.
+/// Returns the principal of the request's caller.
 ///
 /// # Errors
 ///
@@ -191,12 +196,12 @@ pub(crate) fn principal<T>(request: &Request<T>) -> Result<Principal, Status> {
     caller(request)?.principal()
 }
 
-/// What the state has in place of the secret of a session, or of its link.
+/// Hashes the secret of a web session or sign-in link. The state stores only this hash.
 pub(crate) fn secret_hash(secret: &str) -> String {
     blake3::hash(secret.as_bytes()).to_hex().to_string()
 }
 
-/// Names that nobody joins under, for they mean something else.
+/// Whether `name` is reserved and cannot be used to join the farm.
 pub(crate) fn is_reserved(name: &str) -> bool {
     name == LOCAL
 }

@@ -1,11 +1,11 @@
-//! Which roles may call which method. What is not here nobody may call.
+//! The table of roles that may call each gRPC method. A method that is not listed cannot be called.
 
 use steading_model::Role;
 
-/// Who may call a method.
+/// The callers that may call a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Who {
-    /// Also callers without a certificate.
+    /// Includes callers without a certificate.
     Anybody,
     Roles(&'static [Role]),
 }
@@ -19,24 +19,24 @@ impl Who {
     }
 }
 
-/// Everybody with a certificate.
+/// Any caller with a certificate.
 const MEMBERS: Who = Who::Roles(&[Role::Coordinator, Role::Agent, Role::Client, Role::Admin]);
-/// Who submits runs and looks at them.
+/// Callers that submit and view runs.
 const CLIENTS: Who = Who::Roles(&[Role::Client, Role::Admin]);
-/// Who looks at runs; replicas, for those who do so there.
+/// Callers that watch runs. Coordinators do so on behalf of their own clients.
 const WATCHERS: Who = Who::Roles(&[Role::Client, Role::Admin, Role::Coordinator]);
-/// Who operates the farm.
 pub(super) const ADMINS: Who = Who::Roles(&[Role::Admin]);
-/// Who runs jobs; an admin on this machine may do so by hand.
+/// Callers that run jobs. Admins are included so that an agent can run locally without a
+/// certificate.
 const AGENTS: Who = Who::Roles(&[Role::Agent, Role::Admin]);
-/// Who runs jobs, or build tools of their own.
+/// Callers that run jobs or their own build tools.
 const BUILDERS: Who = Who::Roles(&[Role::Agent, Role::Client, Role::Admin]);
-/// Replicas among themselves.
+/// Coordinators only, for calls between replicas.
 const REPLICAS: Who = Who::Roles(&[Role::Coordinator]);
-/// A coordinator that joins, or somebody on its machine.
+/// A joining coordinator. Admins are included for a coordinator that joins over a local connection.
 const JOINERS: Who = Who::Roles(&[Role::Coordinator, Role::Admin]);
 
-/// By path, as gRPC has it.
+/// The allowed callers for each gRPC method path.
 const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Pipelines/Submit", CLIENTS),
     ("/steading.v1.Pipelines/GetRun", CLIENTS),
@@ -82,7 +82,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Agents/AppendLog", AGENTS),
     ("/steading.v1.Agents/WatchLeader", AGENTS),
     ("/steading.v1.Agents/HandBack", AGENTS),
-    // The calls without a certificate: a token is looked at instead.
+    // These two methods need no certificate. Their handlers check a token instead.
     ("/steading.v1.Join/Join", Who::Anybody),
     ("/steading.v1.Join/Exchange", Who::Anybody),
     ("/steading.v1.Join/Renew", MEMBERS),
@@ -158,7 +158,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs", MEMBERS),
     ("/build.bazel.remote.execution.v2.ContentAddressableStorage/GetTree", MEMBERS),
     ("/build.bazel.remote.execution.v2.ActionCache/GetActionResult", MEMBERS),
-    // What an action made is said by who executed it.
+    // Only a caller that executes actions may store their results.
     ("/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult", BUILDERS),
     ("/google.bytestream.ByteStream/Read", MEMBERS),
     ("/google.bytestream.ByteStream/Write", MEMBERS),
@@ -168,7 +168,8 @@ const TABLE: &[(&str, Who)] = &[
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", CLIENTS),
 ];
 
-/// All that the HTTP door may call, in whoever's name: a session never operates the farm, nor begins another.
+/// The only methods that the web server may call, for any user. A web session can neither
+/// administer the farm nor create another session.
 const OF_THE_DOOR: &[&str] = &[
     "Insights/GetTimeline",
     "Insights/ListAnnotations",
@@ -203,12 +204,12 @@ pub(super) fn is_of_the_door(path: &str) -> bool {
     path.strip_prefix("/steading.v1.").is_some_and(|method| OF_THE_DOOR.contains(&method))
 }
 
-/// Who may call the method at this path; none: nobody.
+/// Returns the allowed callers of the method at `path`, or `None` if the method is not listed.
 pub(super) fn who(path: &str) -> Option<Who> {
     TABLE.iter().find(|(known, _)| *known == path).map(|(_, who)| *who)
 }
 
-/// The paths of all methods that somebody may call.
+/// Returns the paths of all callable methods.
 pub fn methods() -> impl Iterator<Item = &'static str> {
     TABLE.iter().map(|(path, _)| *path)
 }

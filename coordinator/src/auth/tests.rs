@@ -1,3 +1,5 @@
+//! Tests how callers are parsed, named as principals, and restricted to acting as themselves.
+
 use steading_model::Role;
 
 use super::*;

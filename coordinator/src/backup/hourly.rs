@@ -28,16 +28,16 @@ use crate::blocking::giving_way;
 use crate::config::{Config, ObjectStore};
 use crate::replica::Replica;
 
-/// How often it is looked whether a backup is due, which costs nothing.
+/// How often to check whether a backup is due. The check does no I/O.
 const TICK: Duration = Duration::from_millis(500);
 
-/// Between two tries, and between two looks of a follower into the store.
+/// Delay between backup attempts, and between a follower's checks of the backup store.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// Parts of a backup, of 1 MiB or less each, that wait for the store.
+/// Maximum number of backup chunks, each at most 1 MiB, that are buffered for upload.
 const PARTS_MAX: usize = 2;
 
-/// The backups that a coordinator takes by itself. Clones share what is known of them.
+/// The task that takes automatic backups. Clones share the backup status.
 #[derive(Clone, Debug)]
 pub(crate) struct Hourly {
     /// Opened for each backup, so that a failed backup does not affect the object store's health.
@@ -45,7 +45,7 @@ pub(crate) struct Hourly {
     is_object_store: bool,
     period_ms: u64,
     shared_origin: bool,
-    /// The key for secrets, sealed with the recovery key.
+    /// The key that encrypts secrets, itself encrypted with the recovery key.
     keys: Option<Bytes>,
     started: Instant,
     known: Arc<Mutex<Known>>,
@@ -54,14 +54,15 @@ pub(crate) struct Hourly {
 #[derive(Debug, Default)]
 struct Known {
     newest: Option<Taken>,
-    /// Why the last try failed; empty where it did not.
+    /// The error of the last attempt, or empty if the attempt succeeded.
     error: String,
-    /// The last try, if it may have left objects.
+    /// The timestamp of an incomplete backup that may have left objects in the store.
     unfinished: Option<Taken>,
 }
 
 impl Known {
-    /// None, too, where this machine's clock was wrong then, and has gone back since.
+    /// Returns the time of the newest backup. A time far in the future is ignored, because it comes
+    /// from a clock that has since been corrected.
     fn newest(&self) -> Option<Taken> {
         self.newest.filter(|newest| *newest <= Utc::now() + AHEAD_MAX)
     }
@@ -102,7 +103,7 @@ impl Hourly {
         self.is_object_store
     }
 
-    /// The age of the newest backup, and the last error.
+    /// Returns the age of the newest backup and the last error.
     pub(crate) fn status(&self) -> v1::BackupStatus {
         let known = self.known.lock();
         let age = match known.newest() {
@@ -111,7 +112,8 @@ impl Hourly {
         };
         let age_ms = age.as_millis() as u64;
         let overdue = age_ms > 2 * self.period_ms;
-        // An outage of the object store is reported by itself, and that report ends with the outage.
+        // An object store outage has its own warning, which clears as soon as the outage ends.
+        // Repeat the error here only if the backup is overdue.
         let shows_error = overdue || !self.is_object_store;
         v1::BackupStatus {
             exists: known.newest().is_some(),
@@ -121,16 +123,16 @@ impl Hourly {
         }
     }
 
-    /// Runs until it is dropped.
+    /// Takes backups until the future is dropped.
     ///
     /// # Errors
     ///
-    /// None: what fails is told, and tried again.
+    /// Never fails. A failed backup is logged and retried.
     pub(crate) async fn run(self, replica: Replica) -> anyhow::Result<()> {
         let pause = RETRY.min(Duration::from_millis(self.period_ms));
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // When the store was last asked, and whether as the leader.
+        // The time of the last attempt, and whether this coordinator was the leader then.
         let mut tried: Option<(Instant, bool)> = None;
         loop {
             ticks.tick().await;
@@ -150,13 +152,13 @@ impl Hourly {
         }
     }
 
-    /// Whether no backup of this period is known.
+    /// Whether the current backup period has no known backup.
     fn is_due(&self) -> bool {
         let period = |at: Taken| at.timestamp_millis().unsigned_abs() / self.period_ms;
         self.known.lock().newest().is_none_or(|newest| period(newest) < period(Utc::now()))
     }
 
-    /// Asks the store, and takes the backup that it lacks.
+    /// Looks up the newest backup in the store. The leader then takes a backup if one is due.
     async fn catch_up(&self, replica: &Replica, leads: bool) -> anyhow::Result<()> {
         let (store, cluster) = (Store::open(&self.store).await?, replica.cluster_id());
         if self.is_object_store {
@@ -164,7 +166,8 @@ impl Hourly {
         }
         let newest = store.newest(cluster).await?;
         self.known.lock().newest = newest;
-        // Else a store that is nearly full, or cannot be read, gets one more with every try.
+        // Remove the previous incomplete backup. Otherwise every retry would add another one to a
+        // store that is nearly full or unreadable.
         let unfinished = self.known.lock().unfinished.take();
         if let Some(taken) = unfinished
             && let Err(error) = store.give_up(cluster, taken).await
@@ -174,13 +177,14 @@ impl Hourly {
         if !leads || !self.is_due() {
             return Ok(());
         }
-        // Named first: it holds all that was acknowledged before its time.
+        // Take the timestamp before the read barrier, so that the backup contains every write
+        // acknowledged before that time.
         let taken = Utc::now().trunc_subsecs(0);
         replica.read_barrier().await.context("cannot confirm that the state is up to date")?;
         let (state, term) = (replica.view(), replica.standing().borrow().term);
         let manifest = Manifest::of(&state, cluster.to_owned(), term, self.shared_origin);
         let (parts, packed) = mpsc::channel::<Bytes>(PARTS_MAX);
-        // Ends when nobody takes its parts.
+        // The task ends early if the receiver is dropped.
         let packing = tokio::task::spawn_blocking(move || {
             let mut each = |part: Vec<u8>| parts.blocking_send(part.into()).is_ok();
             giving_way(|| pack(&manifest, &state, &mut each))
@@ -192,7 +196,8 @@ impl Hourly {
         store.check(sent).await?;
         *self.known.lock() = Known { newest: Some(taken), ..Known::default() };
         tracing::info!(%taken, "backup.taken");
-        // A bucket may forbid it, and have rules of its own.
+        // A pruning failure is not an error, because the bucket may forbid deletion and use its own
+        // lifecycle rules.
         if let Err(error) = store.prune(cluster).await {
             tracing::warn!(error = format!("{error:#}"), "cannot remove old backups");
         }

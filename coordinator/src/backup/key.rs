@@ -1,6 +1,8 @@
-//! The recovery key: a pair of RSA keys. Coordinators have the public one, so whoever gets at their
-//! settings and all backups cannot open a secret by that. What is sealed is plain RSA-OAEP with SHA-256,
-//! which `openssl pkeyutl` opens, too.
+//! Encrypts and decrypts the farm's secret-encryption key with the recovery key, an RSA key pair.
+//!
+//! Coordinators hold only the public key, so their configuration and the backups together are not
+//! enough to decrypt a secret. The ciphertext is plain RSA-OAEP with SHA-256, which
+//! `openssl pkeyutl` can also decrypt.
 
 use std::path::Path;
 
@@ -13,7 +15,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
 use steading_base::read_text_file;
 
-/// Seals `key` with the public key in this file. Blocks.
+/// Encrypts `key` with the public key in `public_key_file`. Blocks.
 pub(super) fn seal(key: &[u8], public_key_file: &Path) -> anyhow::Result<Vec<u8>> {
     let name = public_key_file.display();
     let pem = read_text_file(public_key_file).with_context(|| format!("cannot read `{name}`"))?;
@@ -37,7 +39,7 @@ pub(super) fn seal(key: &[u8], public_key_file: &Path) -> anyhow::Result<Vec<u8>
     Ok(sealed.map_err(|_| anyhow!("cannot encrypt with the key in `{name}`"))?.to_vec())
 }
 
-/// Opens what [`seal`] made with the private key in this file. Blocks.
+/// Decrypts the output of [`seal`] with the private key in `private_key_file`. Blocks.
 pub(super) fn open(sealed: &[u8], private_key_file: &Path) -> anyhow::Result<Vec<u8>> {
     let name = private_key_file.display();
     let pem = read_text_file(private_key_file).with_context(|| format!("cannot read `{name}`"))?;

@@ -1,9 +1,10 @@
-//! A backup: the state in one file, and what it is the state of.
+//! Backups of the replicated state, and their file format.
 //!
-//! A magic, then frames, each `length u32 | BLAKE3 of what follows | zstd`, and at the end
-//! a frame of length zero with the digest of all digests. The first frame holds the
-//! [`Manifest`] (JSON, so that a person can read it with `zstd`), the others rows. A file
-//! that was cut off, or changed anywhere, is none.
+//! A file starts with a magic number, followed by frames of the form
+//! `length u32 | BLAKE3 of the payload | zstd payload`. The first frame holds the [`Manifest`] as
+//! JSON, so that an operator can read it with `zstd`. The other frames hold rows. A final frame of
+//! length zero holds the digest of all frame digests, so any truncation or modification is
+//! detected.
 
 mod hourly;
 mod key;
@@ -25,19 +26,20 @@ pub use store::{Fetched, fetch};
 
 const MAGIC: &[u8; 8] = b"STBACK\0\x01";
 
-/// The one format of backups that this version reads.
+/// The only backup format that this version reads.
 const FORMAT: u32 = 1;
 
-/// Bytes of rows after which a frame is closed.
+/// A frame is closed once its rows reach this size.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// Largest frame, bytes, compressed or not: one row of any size we know fits on top.
+/// Maximum frame size, compressed or uncompressed. It leaves space for the largest possible row on
+/// top of `FRAME_BYTES`.
 const FRAME_BYTES_MAX: usize = 3 << 20;
 
-/// zstd's level: the network is slower than this.
+/// At this level, compression is still faster than the network.
 const LEVEL: i32 = 3;
 
-/// Why a file is no backup.
+/// An error in reading or writing a backup file.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("cannot read the backup")]
@@ -57,23 +59,24 @@ pub enum BackupError {
     State(#[from] steading_core::ImageError),
 }
 
-/// What a backup is of.
+/// Metadata that identifies the state in a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     pub format: u32,
-    /// The group that it was taken of.
+    /// The cluster from which the backup was taken.
     pub cluster_id: String,
-    /// The term in which it was taken.
+    /// The Raft term in which the backup was taken.
     pub term: u64,
-    /// Proposals that the state has seen, the refused ones counted.
+    /// The number of proposals applied to the state, including rejected proposals.
     pub index: u64,
-    /// The hash chain over all of them, hexadecimal.
+    /// The hash chain over all applied proposals, in hexadecimal.
     pub chain: String,
-    /// The level that was in force: no older version understands the rows.
+    /// The farm's feature level. Versions that do not support this level cannot read the rows.
     pub feature_level: u32,
-    /// Blobs were in an origin that the group shared, and are still there.
+    /// True if the cluster kept its blobs in a shared object store. The backup itself contains no
+    /// blobs.
     pub shared_origin: bool,
-    /// Milliseconds since the Unix epoch, by the group's clock.
+    /// Milliseconds since the Unix epoch, according to the replicated state's clock.
     pub taken_ms: u64,
 }
 
@@ -92,8 +95,8 @@ impl Manifest {
     }
 }
 
-/// The backup's file, part by part, until `each` says no. Takes as long as `each` does, and
-/// keeps nobody waiting: the state is a version of its own.
+/// Encodes a backup and passes it to `each` in chunks, stopping early if `each` returns false.
+/// `state` is an immutable snapshot, so a slow consumer does not block the replica.
 pub(crate) fn pack(
     manifest: &Manifest,
     state: &State,
@@ -131,7 +134,7 @@ pub(crate) fn pack(
     Ok(())
 }
 
-/// Reads a backup from end to end, and believes nothing that it did not check. Blocks.
+/// Reads a whole backup file and verifies its checksums and hash chain. Blocks.
 ///
 /// # Errors
 ///
@@ -164,7 +167,8 @@ pub fn read(path: &Path) -> Result<(Manifest, State), BackupError> {
     Ok((manifest, state))
 }
 
-/// An older version would take the rows for what they are not, and lose what it does not know.
+/// Rejects a backup from a newer feature level, because this version would misread its rows and
+/// drop unknown data.
 fn check_level(level: u32) -> Result<(), BackupError> {
     match level > FEATURE_LEVEL {
         true => Err(BackupError::Level { level, known: FEATURE_LEVEL }),
@@ -178,7 +182,7 @@ struct Source {
 }
 
 impl Source {
-    /// The next frame, unpacked; none at the end.
+    /// Returns the next decompressed frame, or `None` after the final frame.
     fn frame(&mut self) -> Result<Option<Vec<u8>>, BackupError> {
         let head = self.take(4 + 32)?;
         let (len, digest) = head.split_at(4);

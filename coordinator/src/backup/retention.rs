@@ -1,18 +1,19 @@
-//! Which backups are kept: the newest of each of the last 24 hours, 30 days, 12 weeks and 12 months
-//! (UTC; weeks begin on Monday) *that have one*, as restic has it. No clock is asked, so neither one that
-//! is wrong nor a year without backups makes the last ones go.
+//! The retention policy for backups, modelled on restic.
+//!
+//! The newest backup is kept from each of the last 24 hours, 30 days, 12 weeks and 12 months *that
+//! have a backup* (in UTC, with weeks starting on Monday). The policy never reads the clock, so
+//! neither a wrong clock nor a long gap can delete the last backups.
 
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Datelike as _, Timelike as _, Utc};
 
-/// When a backup was taken.
 pub(super) type Taken = DateTime<Utc>;
 
-/// Names the hour, day, week or month of a time.
+/// Maps a time to a key that identifies its hour, day, week or month.
 type Period = fn(&Taken) -> (i32, u32);
 
-/// Of how many periods of each kind one backup is kept.
+/// For each kind of period, the number of periods from which one backup is kept.
 const KEPT: [(usize, Period); 4] = [
     (24, |at| (at.num_days_from_ce(), at.hour())),
     (30, |at| (at.year(), at.ordinal())),
@@ -20,7 +21,7 @@ const KEPT: [(usize, Period); 4] = [
     (12, |at| (at.year(), at.month())),
 ];
 
-/// Those of `all` that stay: 78 at most, and always the newest.
+/// Returns the backups to keep: at most 78, always including the newest.
 pub(super) fn kept(all: &BTreeSet<Taken>) -> BTreeSet<Taken> {
     let newest_of_each = |(count, period): (usize, Period)| {
         let mut seen = BTreeSet::new();
@@ -37,7 +38,7 @@ mod tests {
 
     #[test]
     fn the_newest_of_each_hour_day_week_and_month_stays() {
-        // Until Wednesday, 2027-01-13, for 400 days.
+        // Hourly backups for the 400 days up to Wednesday, 2027-01-13.
         let all: BTreeSet<Taken> =
             (0..400 * 24).map(|hours| at("2027-01-13T10:00") - TimeDelta::hours(hours)).collect();
         let stay = kept(&all);
@@ -60,7 +61,7 @@ mod tests {
         }
         assert_eq!(stay.len(), 24 + 28 + 7 + 10);
 
-        // It comes to the same where some go every hour, as they do.
+        // Pruning after every backup, as in production, gives the same result.
         let hour_by_hour = all.iter().fold(BTreeSet::new(), |mut so_far, next| {
             so_far.insert(*next);
             kept(&so_far)

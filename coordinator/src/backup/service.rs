@@ -1,4 +1,4 @@
-//! The `Backups` service.
+//! The `Backups` gRPC service, which streams a backup of the state to an admin.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use crate::answer::{Answer, internal};
 use crate::blocking::blocking;
 use crate::replica::Replica;
 
-/// Parts that wait for a slow client.
+/// Maximum number of backup chunks buffered for a slow client.
 const PARTS_MAX: usize = 2;
 
-/// Copies of the state.
+/// Implements the `Backups` gRPC service.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupsService {
     pub(crate) replica: Replica,
     pub(crate) data_dir: PathBuf,
     pub(crate) shared_origin: bool,
-    /// Owns the tasks behind streams.
+    /// Tracks the tasks that produce response streams.
     pub(crate) tasks: TaskTracker,
 }
 
@@ -55,7 +55,7 @@ impl Backups for BackupsService {
     }
 }
 
-/// Ends when the client is gone. Blocks.
+/// Sends the backup, followed by `key` if present. Stops early if the client disconnects. Blocks.
 fn send(manifest: &Manifest, state: &Arc<State>, key: Option<Vec<u8>>, parts: &Parts) {
     let packed = pack(manifest, state, &mut |data| {
         let part = v1::BackupPart { data: data.into(), seal_key: Default::default() };
@@ -68,6 +68,6 @@ fn send(manifest: &Manifest, state: &Arc<State>, key: Option<Vec<u8>>, parts: &P
         }
         (Ok(()), None) => return,
     };
-    // The client may be gone.
+    // The client may have disconnected.
     let _ = parts.blocking_send(last);
 }

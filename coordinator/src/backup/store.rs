@@ -1,14 +1,23 @@
 //! The layout of backups in the backup store or the object store.
 //!
-//! 1. `backups/CLUSTER/TIME.backup` is a file as `stead backup` writes it; TIME is `20261225T180000Z`.
-//! 2. `TIME.keys` is the key for secrets, sealed with the recovery key, if there is one.
-//! 3. `TIME.checked` is written when both were read back as they were sent, and removed first. Without it
-//!    there is no backup: whoever is killed halfway leaves nothing that counts.
-//! 4. No backup is removed but behind a new backup, and only of the own cluster: a farm that was founded by
-//!    mistake, or restored, does not push the backups of the earlier one out.
-//! 5. An old leader may write beside the new one: objects appear whole, and either's is good. What is not
-//!    checked goes when its writer tries again, or when nobody can be at work on it any more.
-//! 6. A backup from the future, of a clock that was wrong, neither counts as the newest nor goes.
+//! - `backups/CLUSTER/TIME.backup` has the format that `stead backup` writes. TIME looks like
+//!   `20261225T180000Z`.
+//! - `TIME.keys` holds the secret-encryption key, encrypted with the recovery key if one is
+//!   configured.
+//! - `TIME.checked` marks the backup as complete. It is written after both other objects have been
+//!   read back and verified, and it is deleted first. An interrupted upload or deletion therefore
+//!   never looks like a valid backup.
+//!
+//! # Design
+//!
+//! - A cluster prunes only its own backups, and only after taking a new backup. A restored or
+//!   accidentally created farm therefore cannot evict the backups of an earlier farm.
+//! - An old leader may write concurrently with the new leader. Objects appear atomically, and
+//!   either backup is valid.
+//! - An incomplete backup is deleted when its writer retries, or once no writer can still be
+//!   working on it.
+//! - A backup dated in the future, written under a wrong clock, is neither treated as the newest
+//!   nor deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -32,30 +41,33 @@ const BACKUP: &str = "backup";
 const KEYS: &str = "keys";
 const CHECKED: &str = "checked";
 
-/// How long a backup may take, from its name to its check.
+/// Maximum duration of a backup, from choosing its timestamp to verifying it.
 pub(super) const WRITE_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// How far ahead the clock of whoever took a backup may have been.
+/// Maximum tolerated clock skew. A backup dated further in the future is ignored.
 pub(super) const AHEAD_MAX: TimeDelta = TimeDelta::minutes(5);
 
-/// A backup that was brought out of the store.
+/// A backup that was downloaded from the store.
 #[derive(Clone, Debug)]
 pub struct Fetched {
-    /// `CLUSTER/TIME`.
+    /// The backup's name, `CLUSTER/TIME`.
     pub name: String,
     pub file: PathBuf,
-    /// The key for secrets, opened.
+    /// The file that holds the decrypted secret-encryption key.
     pub keys: Option<PathBuf>,
-    /// `CLUSTER/TIME` of one from the future, where the newest was wanted.
+    /// The name of a future-dated backup that was skipped in the search for the newest backup.
     pub later: Option<String>,
 }
 
-/// Brings a backup into `dir`, which is private. `wanted` is `CLUSTER/TIME`, or `CLUSTER` for its newest
-/// one, or nothing where the store has those of one cluster.
+/// Downloads a backup into `dir`, which must be a private directory.
+///
+/// `wanted` is `CLUSTER/TIME` for a specific backup or `CLUSTER` for that cluster's newest backup.
+/// It may be `None` if the store holds backups of only one cluster.
 ///
 /// # Errors
 ///
-/// The store does not answer or has no such backup, or the private key does not open its keys.
+/// The store is unreachable or has no such backup, or the private key cannot decrypt the backup's
+/// keys.
 pub async fn fetch(
     setting: &ObjectStore,
     wanted: Option<&str>,
@@ -93,11 +105,11 @@ pub async fn fetch(
     Ok(fetched)
 }
 
-/// Where backups are.
+/// The bucket or directory that holds backups.
 #[derive(Debug)]
 pub(super) struct Store(Origin);
 
-/// What was sent as a backup, and does not count yet.
+/// A backup that has been uploaded but not yet verified.
 #[derive(Debug)]
 pub(super) struct Sent<'a> {
     cluster: &'a str,
@@ -107,7 +119,8 @@ pub(super) struct Sent<'a> {
 }
 
 impl Store {
-    /// Makes no directory: backups would end up on the disk below one that is not mounted.
+    /// Opens the store. A missing directory is an error, because creating it could put backups on
+    /// the local disk beneath an unmounted mount point.
     pub(super) async fn open(setting: &ObjectStore) -> anyhow::Result<Self> {
         let setting = setting.clone();
         let open = move || match &setting.directory {
@@ -124,12 +137,12 @@ impl Store {
         Ok(crate::origin::check(&self.0, cluster).await?)
     }
 
-    /// When the newest backup of a cluster was taken.
+    /// Returns the time of the cluster's newest complete backup.
     pub(super) async fn newest(&self, cluster: &str) -> anyhow::Result<Option<Taken>> {
         Ok(checked(&self.list(cluster).await?).last().copied())
     }
 
-    /// Writes the objects of a backup.
+    /// Uploads the objects of a backup.
     pub(super) async fn send<'a>(
         &self,
         cluster: &'a str,
@@ -148,8 +161,8 @@ impl Store {
         Ok(Sent { cluster, taken, digest: hasher.finalize(), keys })
     }
 
-    /// Reads every byte back, and makes the backup count. It is not made a state again, which would
-    /// take as much memory once more.
+    /// Reads the upload back, compares it with what was sent, and marks the backup as complete. The
+    /// backup is not decoded, because a second copy of the state would double memory use.
     pub(super) async fn check(&self, sent: Sent<'_>) -> anyhow::Result<()> {
         let Sent { cluster, taken, digest, keys } = sent;
         let mut parts = self.0.read_in_parts(&[FOLDER, cluster, &file(taken, BACKUP)]).await?;
@@ -168,7 +181,7 @@ impl Store {
         Ok(self.0.put_object(&[FOLDER, cluster, &file(taken, CHECKED)], says).await?)
     }
 
-    /// Removes what was sent of a backup, unless it counts after all.
+    /// Deletes the objects of a backup unless the backup was marked as complete.
     pub(super) async fn give_up(&self, cluster: &str, taken: Taken) -> anyhow::Result<()> {
         if self.list_all(cluster).await?.get(&taken) == Some(&false) {
             self.remove(cluster, taken).await?;
@@ -176,7 +189,8 @@ impl Store {
         Ok(())
     }
 
-    /// Removes the cluster's backups that need not be kept, and what never became one.
+    /// Deletes the cluster's backups that fall outside the retention policy, and abandoned
+    /// incomplete backups.
     pub(super) async fn prune(&self, cluster: &str) -> anyhow::Result<()> {
         let all = self.list(cluster).await?;
         let stay = kept(&checked(&all));
@@ -198,14 +212,14 @@ impl Store {
         Ok(())
     }
 
-    /// As [`Store::list_all`], without those of the future.
+    /// Like [`Store::list_all`], but omits backups dated in the future.
     async fn list(&self, cluster: &str) -> anyhow::Result<BTreeMap<Taken, bool>> {
         let mut all = self.list_all(cluster).await?;
         all.retain(|taken, _| *taken <= Utc::now() + AHEAD_MAX);
         Ok(all)
     }
 
-    /// The times of which the cluster has objects, and whether each is checked.
+    /// Lists the cluster's backups by time, with whether each backup is complete.
     async fn list_all(&self, cluster: &str) -> anyhow::Result<BTreeMap<Taken, bool>> {
         let mut all = BTreeMap::new();
         for object in self.0.list_objects(&[FOLDER, cluster]).await? {
@@ -218,7 +232,7 @@ impl Store {
         Ok(all)
     }
 
-    /// The backup that is meant, as [`fetch`] says.
+    /// Resolves `wanted`, as described for [`fetch`], to a cluster and a backup time.
     async fn choose(&self, wanted: Option<&str>) -> anyhow::Result<(String, Taken)> {
         let place = self.0.place();
         if let Some((cluster, time)) = wanted.and_then(|wanted| wanted.split_once('/')) {

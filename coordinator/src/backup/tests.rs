@@ -1,3 +1,5 @@
+//! Tests the backup file format: round trips, corruption, cancellation and newer feature levels.
+
 use steading_core::{NewAgent, Proposal};
 use steading_model::{Provisioning, Resources, Timestamp};
 
@@ -53,7 +55,7 @@ fn a_backup_of_a_newer_level_is_refused_and_says_so() {
     drop(state.take_writes());
     let manifest = Manifest::of(&state, String::new(), 1, false);
     assert_eq!(manifest.feature_level, newer);
-    // Whatever the manifest says, the rows say it as well.
+    // The level in the rows is checked even if the manifest claims a lower level.
     for manifest in [Manifest { feature_level: 1, ..manifest.clone() }, manifest] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");

@@ -1,4 +1,5 @@
-//! The REST APIs of Gitea (from 1.25 on) and Forgejo (from 15 on), as far as runners go.
+//! Client for the runner endpoints in the REST APIs of Gitea (1.25 and later) and Forgejo (15 and
+//! later).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +17,11 @@ use tokio::time::Instant;
 
 use super::Removal;
 
-/// How long a list of waiting jobs serves those who only look whether to ask for one.
+/// Minimum time for which the list of waiting jobs is cached. The list only decides whether to
+/// request a task, so it may be slightly stale.
 const LISTED_MAX: Duration = Duration::from_millis(500);
 
-/// Forgejo's runners are read by pages: how many on one, and most pages.
+/// Page size for listing Forgejo's runners.
 const PAGE_RUNNERS: usize = 50;
 const PAGES_MAX: u32 = 200;
 
@@ -34,15 +36,15 @@ pub(super) struct Gitea {
 #[derive(Debug)]
 struct Place {
     server: String,
-    /// `admin`, `user`, `orgs/O` or `repos/O/R`.
+    /// The API path prefix: `admin`, `user`, `orgs/OWNER` or `repos/OWNER/REPO`.
     scope: String,
 }
 
-/// A job that any runner with all its labels may take.
+/// A job queued on the forge. Any runner that has all of its labels may take it.
 #[derive(Debug, Deserialize)]
 pub(super) struct Waiting {
     pub(super) id: u64,
-    /// Gitea gives one that calls a workflow none.
+    /// Gitea sends no labels for a job that calls a reusable workflow.
     #[serde(default, alias = "runs_on")]
     labels: Option<Vec<String>>,
     #[serde(default)]
@@ -58,7 +60,8 @@ impl Waiting {
         self.labels.iter().flatten().all(|wanted| wanted == label)
     }
 
-    /// Why it gets no runner of this label, although it seems to want one.
+    /// Explains why the job cannot get a runner, if it requests `label` in a different case or
+    /// together with other labels.
     pub(super) fn misfit(&self, label: &str) -> Option<String> {
         let all = self.labels.as_deref().unwrap_or_default();
         (!self.fits(label) && all.iter().any(|wanted| wanted.eq_ignore_ascii_case(label))).then(
@@ -103,14 +106,16 @@ impl Gitea {
         self.registration_token().await.map(drop)
     }
 
-    /// How many jobs wait that a runner with this label alone would get. `takes_any`: also those without one.
+    /// Counts the waiting jobs that a runner with only this label could take. `takes_any` includes
+    /// jobs without labels.
     pub(super) async fn waiting(&self, label: &str, takes_any: bool) -> Result<u32, ForgeError> {
         let jobs = self.jobs().await?;
         Ok(jobs.iter().filter(|it| it.fits(label) && (takes_any || !it.is_anybodys())).count()
             as u32)
     }
 
-    /// Oldest first, as they were a moment ago: one call serves all labels.
+    /// Returns the waiting jobs, oldest first. The list is cached briefly so that one request
+    /// serves all labels.
     pub(super) async fn jobs_lately(&self) -> Result<Arc<Vec<Waiting>>, ForgeError> {
         let mut listed = self.listed.lock().await;
         if let Some((_, jobs)) = listed.as_ref().filter(|(until, _)| Instant::now() < *until) {
@@ -118,7 +123,7 @@ impl Gitea {
         }
         let began = Instant::now();
         let jobs = Arc::new(self.jobs().await?);
-        // A forge that takes long over it is asked less often.
+        // Cache the list for longer if the forge is slow.
         *listed = Some((Instant::now() + LISTED_MAX.max(4 * began.elapsed()), Arc::clone(&jobs)));
         Ok(jobs)
     }
@@ -128,7 +133,7 @@ impl Gitea {
         struct Jobs {
             jobs: Option<Vec<Waiting>>,
         }
-        // Both answer with all of them where no page is asked for.
+        // Both forges return all jobs if the request specifies no page.
         let (jobs, waits) = match self.forge {
             Forge::Forgejo => (self.call(Method::GET, "runners/jobs").await?, "waiting"),
             _ => (self.call::<Jobs>(Method::GET, "jobs?status=queued").await?.jobs, "queued"),
@@ -139,7 +144,7 @@ impl Gitea {
         Ok(jobs)
     }
 
-    /// A runner for one job with this label.
+    /// Registers an ephemeral runner with this label.
     pub(super) async fn register(&self, name: &str, label: &str) -> Result<Runner, ForgeError> {
         let (server, token) = (self.server().await?, self.registration_token().await?);
         Runner::register(&server, &token, name, label).await
@@ -154,7 +159,8 @@ impl Gitea {
         Ok(self.call::<Token>(method, "runners/registration-token").await?.token)
     }
 
-    /// Deletes the runners of this name. Both forges would delete one that has a job, too.
+    /// Deletes the runners with this name, unless one has a job. Neither forge makes that check
+    /// itself.
     pub(super) async fn remove(&self, name: &str) -> Result<Removal, ForgeError> {
         let runners = self.runners(name).await?;
         if runners.is_empty() {
@@ -185,7 +191,8 @@ impl Gitea {
         }
     }
 
-    /// Whether a runner of this name is there: one is deleted with the end of its job.
+    /// Whether a runner with this name exists. The forge deletes an ephemeral runner when its job
+    /// ends.
     pub(super) async fn has_runner(&self, name: &str) -> Result<bool, ForgeError> {
         Ok(!self.runners(name).await?.is_empty())
     }
@@ -210,7 +217,7 @@ impl Gitea {
         Ok(all)
     }
 
-    /// A call below `actions` of the bridge's scope.
+    /// Calls an endpoint under `actions/` in the bridge's scope.
     async fn call<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T, ForgeError> {
         let Place { server, scope } = self.place().await?;
         self.api(method, server, &format!("{scope}/actions/{path}")).await
@@ -228,7 +235,8 @@ impl Gitea {
         ask(if is_post { request.json(&json!({})) } else { request }).await
     }
 
-    /// A server may be below a path of its own, so its API tells where that ends.
+    /// Splits the bridge's URL into server and scope. A forge may be hosted under a subpath, so
+    /// this probes successively shorter URLs for the API.
     async fn place(&self) -> Result<&Place, ForgeError> {
         let find = async || {
             let (mut server, mut names) = (self.url.as_str(), Vec::new());
@@ -245,7 +253,7 @@ impl Gitea {
             }
             let scope = match names[..] {
                 [] => "admin".to_owned(),
-                // A token that may not ask who it is, is an organisation's.
+                // If the token cannot read its own user, assume that the name is an organization.
                 [name] => match self.api::<Value>(Method::GET, server, "user").await {
                     Err(error) if error.is_passing() => return Err(error),
                     Ok(user)

@@ -29,22 +29,25 @@ use super::room::{Counts, wishes};
 use crate::intake::submission::Submission;
 use crate::replica::ProposeError;
 
-/// How often is asked what waits: GitHub, which says when that changes, and the others.
+/// Interval between queries for waiting jobs on GitHub, which also pushes changes. Other forges
+/// must be polled more often.
 const ASK_GITHUB: Duration = Duration::from_secs(30);
 const ASK_OTHERS: Duration = Duration::from_secs(1);
 
-/// How long a label rests after a runner that did not come up: at first, and at most.
+/// Initial backoff for a label after a runner fails to start.
 const REST_FIRST: Duration = Duration::from_secs(1);
 const REST_MAX: Duration = Duration::from_secs(60);
 
-/// Longest that a runner may live, milliseconds: GitHub gives a job five days.
+/// Maximum lifetime of a runner, in milliseconds. GitHub limits a job to five days.
 pub(super) const LIFE_MS_MAX: u64 = 6 * 86_400_000;
 
-/// What the run is to whoever reads its submission. Its job's spec is not planned from it.
+/// Placeholder workflow for the run's submission. The job's specification is built directly, not
+/// planned from this text.
 const PIPELINE: &str = "on: push\njobs: {runner: {runs-on: self-hosted, steps: [run: ':']}}\n";
 const KEY: &str = "runner";
 
-/// Until `stop`. `wake`: the forge said that something has changed.
+/// Provisions runners for `label` until `stop` is cancelled. `wake` signals that the forge has
+/// reported a change.
 pub(super) async fn keep(link: &Link, label: &str, wake: &Notify, stop: &CancellationToken) {
     let (about, mut pause) = (format!("hire {label}"), Pause::default());
     let period = if matches!(link.api, Api::GitHub(_)) { ASK_GITHUB } else { ASK_OTHERS };
@@ -55,7 +58,8 @@ pub(super) async fn keep(link: &Link, label: &str, wake: &Notify, stop: &Cancell
             link.went(&about, hired.map(drop), &mut pause, stop).await;
             let Some(waiting) = waiting else { continue };
             let lacks = async {
-                // Not before something has changed: a farm without room asks no more than another.
+                // Query the forge early only once there is capacity for a waiting job, so that a
+                // full farm sends no extra requests.
                 loop {
                     tokio::time::sleep(LOOK).await;
                     match waiting {
@@ -75,7 +79,7 @@ pub(super) async fn keep(link: &Link, label: &str, wake: &Notify, stop: &Cancell
     stop.run_until_cancelled(rounds).await;
 }
 
-/// Runs of the label that have no job of the forge.
+/// Counts the label's runners that have not received a job from the forge.
 fn spare(link: &Link, label: &str) -> Counts {
     let (state, started) = (link.farm.replica.view(), link.started.lock());
     Counts::of(&state, &link.name, |run, hire| {
@@ -83,7 +87,7 @@ fn spare(link: &Link, label: &str) -> Counts {
     })
 }
 
-/// How many to hire now.
+/// The number of runners to provision now.
 fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
     let lacking = waiting.saturating_sub(spare.open());
     if lacking == 0 {
@@ -97,22 +101,25 @@ fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
         return 0;
     }
     let may = match link.api {
-        // The scale set may be another controller's, and so its jobs.
+        // Without the session, the scale set and its jobs may belong to another controller.
         Api::GitHub(_) if !listens => 0,
-        // It has given them to us, by the capacity that it was told.
+        // GitHub has already assigned these jobs to the scale set, based on the capacity that was
+        // reported to it.
         Api::GitHub(_) => link.left(&state, 0),
         Api::Gitea(_) => link.room(&state, label),
     };
-    // While runners do not come up, one tries for all.
+    // While runners are failing to start, provision only one at a time.
     let most = if rests_until.is_some() { 1_u32.saturating_sub(spare.open()) } else { u32::MAX };
     lacking.min(may).min(most).min(JOBS_PER_PROPOSAL_MAX as u32)
 }
 
-/// Answers how many jobs wait.
+/// Provisions missing runners and cancels surplus queued runners. Returns the number of jobs
+/// waiting on the forge.
 async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
     let replica = &link.farm.replica;
-    // Before the forge is asked: a runner that gets a job in between is then counted once too often, which the
-    // next round mends. The other way round it would be hired again.
+    // Count spare runners before querying the forge. A runner that gets a job in between is then
+    // wrongly counted as spare, which the next round corrects. The opposite order would provision a
+    // duplicate.
     let (state, spare) = (replica.view(), spare(link, label));
     let waiting = match &link.api {
         Api::GitHub(github) => github.waiting(label).await?,
@@ -125,7 +132,7 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
         hire.label == label && hire.registration.is_empty() && job.is_some_and(|it| it.is_queued())
     });
     for run in queued.skip(waiting as usize).map(|(run, ..)| run).collect::<Vec<_>>() {
-        // The forge may have been slow: then none waits because this one has got it meanwhile.
+        // Check again: during a slow query, this very runner may have started and taken the job.
         if replica.view().jobs_of(run).all(Job::is_queued) {
             link.cancel(run, "the forge no longer has a job for this runner").await?;
         }
@@ -153,7 +160,7 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
             let (hire, run) = (Arc::clone(&hire), Arc::clone(&run));
             let job = Arc::new(NewJob { spot, ..job.clone() });
             match replica.propose(Proposal::Hire { hire, hired, count, run, job }).await {
-                // For another label: the next round counts anew.
+                // Another label's controller provisioned runners first. The next round recounts.
                 Err(ProposeError::Rejected(Rejection::HiredMeanwhile)) => return Ok(waiting),
                 other => other.context("cannot provision a runner")?,
             };
@@ -164,7 +171,7 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
     Ok(waiting)
 }
 
-/// One run that is the forge's own runner, its documents durable.
+/// Builds the run and job for one of the forge's own runners, and stores their documents durably.
 async fn runner_run(
     link: &Link,
     label: &str,
@@ -204,7 +211,8 @@ async fn runner_run(
 }
 
 impl Link {
-    /// Lets labels rest whose newest runner has failed before it had a job, until one gets so far.
+    /// Applies a backoff to each label whose newest runner failed before receiving a job. The
+    /// backoff resets when a runner receives a job.
     pub(super) fn note_health(&self, state: &State) {
         let mut labels = self.labels.lock();
         for (run, hire, job) in
@@ -250,7 +258,8 @@ impl Link {
         }
     }
 
-    /// Never a trusted one: what the forge says of its job counts for the caches of actions alone.
+    /// Builds a run for a forge job. The run is never trusted: the trust level derived from the
+    /// forge's job applies only to `actions/cache` entries.
     pub(super) fn new_run(
         &self,
         (name, file): (String, String),
@@ -280,7 +289,7 @@ impl Link {
         Ok(HiredSpec { forge, server, label: label.to_owned(), spot, idle_ms: None })
     }
 
-    /// Ends a run that nobody wants any more, unless it has ended.
+    /// Cancels a run that is no longer needed. Succeeds if the run has already ended.
     pub(super) async fn cancel(&self, run: RunId, why: &str) -> anyhow::Result<()> {
         let request = self.request(&run.to_string(), Digest { hash: [0; 32], size: 0 })?;
         let cancel = Proposal::CancelRun { run, request, reason: why.to_owned() };

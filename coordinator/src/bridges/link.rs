@@ -1,4 +1,5 @@
-//! One bridge in the leader's memory: the way to its forge, and what is wrong with it.
+//! The leader's in-memory state for one bridge: its forge client, backoff timers and current
+//! problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,19 +20,20 @@ use super::gitea::Gitea;
 use super::github::GitHub;
 use super::{Farm, Removal};
 
-/// How long the forge is left alone after a failure: at first, at most by ourselves, and at most where it
-/// says how long.
+/// Initial backoff after a failed request to the forge. It doubles up to `BACKOFF_MAX`. A delay
+/// that the forge requests is honoured up to `RETRY_AFTER_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const REST_MAX: Duration = Duration::from_secs(600);
 
-/// The same for calls that agents cause, where it does not say.
+/// Minimum backoff for requests made on behalf of agents.
 const PAUSE_FOR_AGENTS: Duration = Duration::from_secs(1);
 
-/// For how long the failure of one is a problem of the bridge.
+/// How long a failed request made for an agent is listed as a problem of the bridge.
 const TOLD_FOR: Duration = Duration::from_secs(120);
 
-/// Of the farm's id, so many characters are in the names of runners: farms may share an organisation.
+/// Number of characters of the cluster ID in runner names. The prefix distinguishes farms that
+/// share an organization.
 const FARM_CHARS: usize = 6;
 
 #[derive(Debug)]
@@ -40,37 +42,40 @@ pub(crate) struct Link {
     pub(super) name: String,
     pub(super) definition: Arc<NewBridge>,
     pub(super) api: Api,
-    /// By what they are about.
+    /// Current problems, by topic.
     problems: Mutex<BTreeMap<String, String>>,
-    /// Runs of which GitHub said that they have a job, which their agents may not know yet.
+    /// Runs whose runners have a job according to GitHub. Their agents may not have reported the
+    /// job yet.
     pub(super) started: Mutex<BTreeSet<RunId>>,
     pub(super) labels: Mutex<BTreeMap<String, OfLabel>>,
-    /// Of each kind of call that agents cause, if the last one failed: until when that answer stands.
+    /// For each kind of request made for agents whose last try failed: the error, and until when it
+    /// is returned without contacting the forge.
     rests: Mutex<BTreeMap<&'static str, (Instant, ForgeError)>>,
 }
 
 #[derive(Debug)]
 pub(super) enum Api {
     GitHub(Box<GitHub>),
-    /// And Forgejo.
+    /// Gitea or Forgejo.
     Gitea(Box<Gitea>),
 }
 
-/// What the next runs of a label have to know of the last ones.
+/// Provisioning state for one label.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OfLabel {
-    /// After runners that did not come up.
+    /// Backoff after runners that failed to start.
     pub(super) pause: Pause,
     pub(super) rests_until: Option<Instant>,
-    /// The newest run that these go by.
+    /// The newest run that the backoff accounts for.
     pub(super) judged: Option<RunId>,
-    /// This leader has its scale set's session.
+    /// Whether this leader holds the session of the label's scale set.
     pub(super) listens: bool,
-    /// So many stand in for jobs that lost a spot machine.
+    /// Number of runners to place on on-demand agents, as replacements for jobs that lost a spot
+    /// machine.
     pub(super) on_demand: u32,
 }
 
-/// A time that doubles.
+/// An exponential backoff that doubles on each failure.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pause(Duration);
 
@@ -84,7 +89,7 @@ impl Pause {
 impl Link {
     /// # Errors
     ///
-    /// The key cannot be opened, or is none.
+    /// The bridge's key cannot be decrypted or is malformed.
     pub(crate) fn new(farm: Farm, name: &str, definition: Arc<NewBridge>) -> anyhow::Result<Self> {
         let key = farm.documents.sealer().open_for_forge(&definition.url, &definition.sealed);
         let key: String =
@@ -97,7 +102,7 @@ impl Link {
         Ok(Self { farm, name: name.to_owned(), definition, api, problems, started, labels, rests })
     }
 
-    /// Whether the forge takes the key for what a bridge does.
+    /// Checks that the forge accepts the key and grants the permissions that a bridge needs.
     pub(crate) async fn check(&self) -> Result<(), ForgeError> {
         match &self.api {
             Api::GitHub(github) => github.check().await,
@@ -105,7 +110,8 @@ impl Link {
         }
     }
 
-    /// What the forge calls the runner of this run, in all attempts: so each ends the one before.
+    /// The name of this run's runner on the forge. All attempts use the same name, so each
+    /// registration replaces the previous one.
     pub(crate) fn runner_name(&self, run: RunId) -> String {
         format!("{}{}", self.prefix(), run.counter())
     }
@@ -119,7 +125,8 @@ impl Link {
         format!("steading-{farm}-")
     }
 
-    /// A new registration for the forge's own runner; none where an earlier attempt's has a job.
+    /// Registers the forge's own runner for `run`. Returns `None` if an earlier attempt's runner
+    /// has a job.
     pub(crate) async fn register(
         &self,
         run: RunId,
@@ -154,12 +161,13 @@ impl Link {
         Ok(self.farm.documents.sealer().seal_for_forge(&self.definition.url, what)?)
     }
 
-    /// None where it was sealed with a key that is lost.
+    /// Decrypts a value from `seal`. Returns `None` if the encryption key has been lost.
     pub(crate) fn open<T: DeserializeOwned>(&self, sealed: &[u8]) -> Option<T> {
         self.farm.documents.sealer().open_for_forge(&self.definition.url, sealed).ok()
     }
 
-    /// What the last leader had for this label, as the group knows it now.
+    /// Returns the label's stored session, which an earlier leader may have created. Reads after a
+    /// barrier.
     pub(super) async fn session<T: DeserializeOwned>(
         &self,
         label: &str,
@@ -181,7 +189,8 @@ impl Link {
 
     pub(super) fn problems(&self) -> Vec<String> {
         let mut all: BTreeSet<String> = self.problems.lock().values().cloned().collect();
-        // No such call may come for days that would clear it.
+        // These failures expire by age, because the next request that could clear them may be days
+        // away.
         let rests = self.rests.lock();
         all.extend(
             rests.values().filter(|it| it.0.elapsed() < TOLD_FOR).map(|it| it.1.to_string()),
@@ -193,7 +202,7 @@ impl Link {
         self.problems.lock().clear();
     }
 
-    /// What is wrong about this now; logged when it is news.
+    /// Sets or clears the current problem for the topic `about`. Logs the problem if it is new.
     pub(super) fn tell(&self, about: &str, problem: Option<String>) {
         let mut problems = self.problems.lock();
         match problem {
@@ -206,7 +215,8 @@ impl Link {
         }
     }
 
-    /// Makes a call for an agent, which would ask again at once: not while the forge is to be left alone.
+    /// Makes a request on behalf of an agent. Agents retry immediately, so during a backoff this
+    /// returns the previous error without contacting the forge.
     pub(crate) async fn for_agent<T>(
         &self,
         about: &'static str,
@@ -229,7 +239,8 @@ impl Link {
         answer
     }
 
-    /// Tells how something went, and after a failure waits until the forge may be asked again.
+    /// Records `result` as the status of the topic `about`. After a failure, sleeps for the
+    /// backoff.
     pub(super) async fn went(
         &self,
         about: &str,
@@ -245,7 +256,7 @@ impl Link {
     }
 }
 
-/// For how long the forge wants to be left alone.
+/// The delay that the forge requested before the next try, capped at `RETRY_AFTER_MAX`.
 pub(super) fn asked_rest(error: &ForgeError) -> Duration {
     match error {
         ForgeError::Refused { rest: Some(rest), .. } => REST_MAX.min(*rest),

@@ -1,4 +1,5 @@
-//! The one session that a scale set of GitHub may have, and its messages.
+//! Holds the session of a GitHub scale set and long-polls its message queue. A scale set allows
+//! only one session at a time.
 
 use std::time::Duration;
 
@@ -14,11 +15,11 @@ use super::github::{GitHub, SETS, SessionName, Statistics, address, to_service};
 use super::link::{Link, Pause};
 use super::room::Counts;
 
-/// GitHub answers within some 50 seconds.
+/// Timeout for a long poll. GitHub responds within about 50 seconds.
 const POLL_MAX: Duration = Duration::from_secs(90);
 
-/// Least time of a poll that brings nothing, and how often it is seen whether the farm has more room than
-/// GitHub was told.
+/// Minimum duration of an empty poll. Also the interval between checks whether the farm's capacity
+/// has grown beyond the value reported to GitHub.
 const PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize)]
@@ -35,9 +36,9 @@ struct Session {
     name: SessionName,
     queue: Url,
     token: String,
-    /// Of the last message that was dealt with.
+    /// ID of the last message that was handled.
     last: u64,
-    /// No poll has gone well with this token yet.
+    /// True until a poll succeeds with this token.
     is_new: bool,
 }
 
@@ -45,13 +46,14 @@ struct Session {
 #[serde(rename_all = "camelCase")]
 struct Message {
     message_id: u64,
-    /// JSON in a text: what happened to jobs.
+    /// A JSON-encoded array of job events.
     #[serde(default)]
     body: String,
     statistics: Option<Statistics>,
 }
 
-/// Takes the jobs that GitHub offers, until `stop`. `wake` hears of every change.
+/// Acquires the jobs that GitHub offers, until `stop` is cancelled. Notifies `wake` of every
+/// change.
 pub(super) async fn listen(
     link: &Link,
     github: &GitHub,
@@ -60,13 +62,14 @@ pub(super) async fn listen(
     stop: &CancellationToken,
 ) {
     let (about, mut pause, mut session) = (format!("listen {label}"), Pause::default(), None);
-    // Until a session has failed: that one is not taken up again.
+    // Resume the stored session only the first time. A session that has failed is not resumed.
     let mut takes_over = true;
     let note = |listens| link.labels.lock().entry(label.to_owned()).or_default().listens = listens;
     note(false);
     while !stop.is_cancelled() {
         let result = match &mut session {
-            // Not given up halfway: nobody could end a session that nobody knows.
+            // Opening is never cancelled, because a session that was opened but not stored could
+            // not be closed.
             None => match open(link, github, label, takes_over).await {
                 Ok(opened) => {
                     (session, takes_over) = (Some(opened), false);
@@ -81,7 +84,8 @@ pub(super) async fn listen(
                 let polled = stop.run_until_cancelled(poll(link, github, label, open, wake)).await;
                 match polled.unwrap_or(Ok(())) {
                     Err(error) if !error.is_passing() => {
-                        // Its token is over, or GitHub has lost it, maybe with its scale set.
+                        // The token has expired, or GitHub has dropped the session and possibly its
+                        // scale set.
                         let was_new = open.is_new;
                         session = match was_new {
                             true => None,
@@ -105,7 +109,8 @@ async fn open(
     takes_over: bool,
 ) -> anyhow::Result<Session> {
     if let Some(before) = link.session::<SessionName>(label).await? {
-        // Rather than a new one: a leader that dies before it has noted that, shuts out the next for minutes.
+        // Prefer resuming to opening a new session. A leader that crashes before storing a new
+        // session locks out its successor for minutes.
         if takes_over && before.set == github.set(label).await? {
             match refresh(github, label, before.clone()).await {
                 Err(error) if !error.is_passing() => (),
@@ -135,7 +140,9 @@ async fn open(
         return Err(error).context("cannot record the scale set session");
     }
     let session = Session::of(github, label, name, opened)?;
-    // What was offered to the session before, this one may never hear of. GitHub's own listener no longer asks.
+    // Jobs offered to the previous session may never be offered to this one, so list them
+    // explicitly. Errors are ignored, because GitHub's own listener has stopped using this
+    // endpoint.
     let listed =
         github.call::<Value>(Method::GET, &format!("{SETS}/{set}/acquirablejobs"), &[], None).await;
     if let Some(jobs) = listed.as_ref().ok().and_then(|listed| listed["value"].as_array())
@@ -175,7 +182,7 @@ async fn acquire(
     Ok(())
 }
 
-/// Waits for a message, and deals with it. It comes again until it is deleted.
+/// Waits for one message and handles it. GitHub redelivers a message until it is deleted.
 async fn poll(
     link: &Link,
     github: &GitHub,
@@ -210,7 +217,7 @@ async fn poll(
         tokio::time::sleep_until(began + PERIOD).await;
         return Ok(());
     };
-    // What cannot be read is passed over: the statistics tell what matters.
+    // An unreadable body is skipped, because the statistics carry the essential information.
     let events: Vec<Value> = serde_json::from_str(&body).unwrap_or_default();
     let offered = events.iter().filter(|event| event["messageType"] == "JobAvailable");
     acquire(github, session, offered).await?;

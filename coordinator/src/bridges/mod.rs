@@ -1,12 +1,14 @@
-//! Bridges: the leader is a forge's supply of self-hosted runners, and admits one run for each job.
+//! Runner bridges. The leader supplies self-hosted runners to a forge's own CI system, and admits
+//! one run for each forge job.
 //!
-//! | | the leader | the agent |
+//! | Mode | The leader | The agent |
 //! | --- | --- | --- |
-//! | a forge's own runner | asks how many jobs wait, and hires so many (`hire`) | gets a registration, and starts the runner |
-//! | our executor | takes the job, and plans it as any other (`tasks`) | runs its steps, and reports to the forge |
+//! | Forge's runner (`provision`) | Starts one ephemeral runner per waiting job | Gets a registration and starts the runner |
+//! | Farm's executor (`tasks`) | Takes the job and plans it like any other | Runs the steps and reports to the forge |
 //!
-//! What is wanted is asked anew each time, and never counted from messages: so one that is lost, doubled or
-//! late changes nothing. What ended runs leave at the forge, `settle` clears up.
+//! Demand is always queried from the forge and never counted from messages, so a lost, duplicated
+//! or late message does no harm. The `cleanup` module removes what ended runs leave behind on the
+//! forge.
 
 mod gitea;
 mod github;
@@ -41,39 +43,42 @@ use room::Counts;
 pub(crate) use tasks::Taken;
 pub(crate) use whose::Whose;
 
-/// Least time between two looks at a state that changes.
+/// Minimum interval between checks of the state while it keeps changing.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// After so many days GitHub may refuse a runner within a week: it does about 30 after the next release.
+/// Age of a runner package at which to warn. GitHub rejects a runner about 30 days after the next
+/// release, so this leaves a week to update.
 const RUNNER_OLD_DAYS: u64 = 23;
 
-/// What all bridges work with. Clones share it.
+/// Handles to the coordinator components that all bridges use. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Farm {
     pub(crate) replica: Replica,
     pub(crate) documents: Arc<Documents>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) pools: pools::Told,
-    /// Leases that wait for a silent agent, until their forge was asked about them.
+    /// Overdue leases of unresponsive agents. Each is expired only if the forge reports that its
+    /// job has ended.
     pub(crate) silent: Arc<Mutex<BTreeSet<Lease>>>,
 }
 
-/// The bridges of a farm. Clones share them.
+/// Runs all bridges of the farm. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Bridges {
     pub(crate) farm: Farm,
     links: Arc<Mutex<BTreeMap<String, Arc<Link>>>>,
 }
 
-/// What became of a registration that was to be deleted.
+/// The result of trying to delete a runner's registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removal {
     Gone,
-    /// It has a job.
+    /// The runner has a job, so it was not deleted.
     Busy,
 }
 
-/// What a keeper was started for: it is another one's turn when any of it changes.
+/// The settings that a bridge's controller was started with: definition, `removed` flag and runner
+/// package. The controller is restarted when any of them changes.
 type Shape = (Arc<NewBridge>, bool, Option<steading_model::Digest>);
 
 impl Bridges {
@@ -81,11 +86,12 @@ impl Bridges {
         Self { farm, links: Arc::default() }
     }
 
-    /// The way to the forge of this bridge.
+    /// Returns the bridge's connection to its forge, creating a new one if the definition has
+    /// changed.
     ///
     /// # Errors
     ///
-    /// Its key cannot be opened.
+    /// The bridge's key cannot be decrypted.
     pub(crate) fn link(&self, name: &str, bridge: &Bridge) -> anyhow::Result<Arc<Link>> {
         let mut links = self.links.lock();
         if let Some(link) = links.get(name).filter(|it| it.definition == bridge.definition) {
@@ -96,7 +102,7 @@ impl Bridges {
         Ok(link)
     }
 
-    /// The bridge as people are shown it.
+    /// Describes the bridge and its current problems for users.
     pub(crate) fn info(&self, name: &str, bridge: &Bridge) -> v1::BridgeInfo {
         let (state, it) = (self.farm.replica.view(), &bridge.definition);
         let mut problems = match self.link(name, bridge) {
@@ -145,7 +151,7 @@ impl Bridges {
         }
     }
 
-    /// Sets the figures for monitors; those of all bridges together, and zeros where another one leads.
+    /// Updates the metrics, aggregated over all bridges. A follower reports zeros.
     pub(crate) fn observe(&self) {
         let (state, leads) =
             (self.farm.replica.view(), self.farm.replica.standing().borrow().leads);
@@ -157,7 +163,7 @@ impl Bridges {
             .set(days.unwrap_or(0) as f64 * 86_400.0);
     }
 
-    /// Keeps them whenever this replica leads, until it is dropped.
+    /// Runs the bridges during each term in which this coordinator leads. Never returns.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let leadership = Leadership::new(self.farm.replica.clone());
         loop {
@@ -167,7 +173,8 @@ impl Bridges {
         }
     }
 
-    /// One keeper for each bridge. None is cut off: it may hold what the forge has just given away.
+    /// Runs one controller per bridge until `over` completes. Controllers are stopped gracefully
+    /// and never aborted, because a controller may hold a job that the forge has just handed out.
     async fn keep_all(&self, over: impl Future) {
         let mut over = std::pin::pin!(over);
         let mut changes = self.farm.replica.changes();
@@ -181,7 +188,8 @@ impl Bridges {
                     stop.cancel();
                 }
             }
-            // A drill must not take the session of the farm that is in use.
+            // A restored farm stays paused, so that a restore drill does not take over the live
+            // farm's session.
             for (name, bridge) in state.bridges().filter(|_| !state.is_held()) {
                 if !kept.contains_key(name)
                     && let Ok(link) = self.link(name, bridge)
@@ -213,14 +221,15 @@ fn shape(bridge: &Bridge) -> Shape {
     (Arc::clone(&bridge.definition), bridge.removed, bridge.runner.as_ref().map(|it| it.root))
 }
 
-/// Of GitHub's alone: others take old ones.
+/// Age of the bridge's runner package in days. `None` for other forges than GitHub, which accept
+/// old runners.
 fn runner_days(bridge: &Bridge) -> Option<u64> {
     let runner = bridge.runner.as_ref()?;
     let is_github = bridge.definition.forge == steading_model::Forge::GitHub;
     is_github.then(|| steading_base::now_ms().saturating_sub(runner.since.as_ms()) / 86_400_000)
 }
 
-/// Serves one bridge until `stop`, and says which.
+/// Serves one bridge until `stop` is cancelled, and returns the bridge's name.
 async fn keep(link: Arc<Link>, bridge: Bridge, stop: CancellationToken) -> String {
     link.forget_problems();
     let labels = link.definition.labels.keys().filter(|_| !bridge.removed);

@@ -1,4 +1,5 @@
-//! What a bridge has, and how much more the farm can take.
+//! Counts a bridge's active runs and computes how many more jobs the farm can accept from the
+//! forge.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +9,12 @@ use steading_pipeline::job::HIRED_LABEL;
 
 use super::link::Link;
 
-/// Runs that go on.
+/// A bridge's unfinished runs, by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// Without an agent.
+    /// Waiting for an agent.
     pub(crate) queued: u32,
-    /// With one, and without a job of the forge so far.
+    /// Assigned to an agent, but without a job from the forge yet.
     pub(crate) idle: u32,
     pub(crate) busy: u32,
 }
@@ -37,14 +38,15 @@ impl Counts {
     }
 }
 
-/// What a job of this label asks of an agent, whoever wrote it.
+/// The agent labels and spot policy that every job with this bridge label requires.
 pub(super) fn wishes(label: &BridgeLabel) -> (Vec<String>, Spot) {
     let labels = label.needs.iter().cloned().chain([HIRED_LABEL.to_owned()]).collect();
     (labels, if label.spot { Spot::Prefer } else { Spot::Never })
 }
 
 impl Link {
-    /// How many more runs the bridge may have, where so many of its own do not count.
+    /// How many more runs the bridge's limit and the project's queue allow. `excluded` of the
+    /// bridge's open runs do not count against the bridge's limit.
     pub(super) fn left(&self, state: &State, aside: u32) -> u32 {
         let NewBridge { most, foreign, project, .. } = &*self.definition;
         let trust = if *foreign { Trust::Foreign } else { Trust::Own };
@@ -58,8 +60,11 @@ impl Link {
         most.saturating_sub(open).min(state.room_in_queue(&project.name, trust))
     }
 
-    /// How many more jobs of the label could begin soon: free slots, and those of the pods that pools may still
-    /// make. One at least, if any agent would do: the farm's own queue may never be empty.
+    /// How many more jobs with this label could start soon: the free slots, plus the slots of pods
+    /// that pools can still create.
+    ///
+    /// Any matching agent counts as at least one slot, because a farm whose own queue is never
+    /// empty would otherwise starve the bridge.
     pub(super) fn room(&self, state: &State, label: &str) -> u32 {
         let NewBridge { labels, foreign, .. } = &*self.definition;
         let Some((mut needs, spot)) = labels.get(label).map(wishes) else { return 0 };
@@ -89,8 +94,8 @@ impl Link {
             )
         });
         self.tell(&format!("room {label}"), problem);
-        // One that wants other agents than there are, as a stranger's may, is in nobody's way: only the project's
-        // queue bounds these.
+        // A queued job that no agent can run, such as an untrusted job on a farm without agents for
+        // it, blocks no other job. Only the project's queue limit applies to such jobs.
         let (mut queued, mut aside, mut known) = (0, 0, BTreeMap::new());
         for (_, hire, job) in state.hires_of(&self.name) {
             let Some(job) = job.filter(|job| job.is_queued()) else { continue };

@@ -1,5 +1,9 @@
-//! What a bridge owes its forge: registrations of runs that have ended are deleted, jobs that lost a spot machine
-//! run again, jobs that wait here are kept alive there, and labels that are no more are given up.
+//! Keeps the forge consistent with a bridge's runs. This module:
+//!
+//! - deletes the registrations of runs that have ended
+//! - re-runs jobs that lost a spot machine
+//! - sends keep-alives for forge jobs that are queued on the farm
+//! - deletes the scale sets and spare runners of removed labels
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,24 +22,26 @@ use super::link::{Api, Link, Pause, asked_rest};
 use super::tasks::Taken;
 use super::{LOOK, Removal};
 
-/// Longest time between two looks.
+/// Maximum interval between passes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Calls to the forge at once.
+/// Maximum number of concurrent requests to the forge.
 const CALLS_MAX: usize = 8;
 
-/// Before the forge is asked again about a run: at first, and at most. GitHub allows 5,000 calls an hour.
+/// Initial backoff between requests about one run. GitHub allows only 5,000 requests an hour.
 const AGAIN_FIRST: Duration = Duration::from_secs(1);
 const AGAIN_MAX: Duration = Duration::from_secs(120);
 
-/// How long that goes on, and how long for a bridge that is being removed.
+/// How long the cleanup of a run is retried. The shorter timeout applies while the bridge is being
+/// removed.
 const PATIENCE: Duration = Duration::from_secs(24 * 3_600);
 const PATIENCE_REMOVED: Duration = Duration::from_secs(10);
 
-/// How long a label is tried to be given up at a forge that is away. One that stays shuts out the next bridge.
+/// How long the removal of a label is retried while the forge is unreachable. A label that is still
+/// stored blocks the next bridge from using it.
 const PATIENCE_AWAY: Duration = Duration::from_secs(600);
 
-/// Never ends.
+/// Runs cleanup passes forever.
 pub(super) async fn keep(link: &Link) {
     let mut settler = Settler { link, tries: BTreeMap::new(), refused: BTreeMap::new() };
     let mut changes = link.farm.replica.changes();
@@ -51,9 +57,9 @@ pub(super) async fn keep(link: &Link) {
 
 struct Settler<'a> {
     link: &'a Link,
-    /// By run, and whether that has ended.
+    /// Retry state, keyed by the run and whether it has ended.
     tries: BTreeMap<(RunId, bool), Tries>,
-    /// Since when labels cannot be given up, and when that is tried again.
+    /// For each label whose removal is failing: the time of the first failure and of the next try.
     refused: BTreeMap<String, (Instant, Instant)>,
 }
 
@@ -62,11 +68,11 @@ struct Tries {
     next: Instant,
     pause: Pause,
     count: u32,
-    /// Why the last one failed.
+    /// The error from the last try.
     failure: Option<ForgeError>,
 }
 
-/// A hire, with its job while the state has that.
+/// An ephemeral runner's run and row, with its job if the state still has the job.
 type Row<'a> = (RunId, &'a Hire, Option<&'a Job>);
 
 impl Settler<'_> {
@@ -134,13 +140,14 @@ impl Settler<'_> {
 
     fn is_due(&mut self, run: RunId, has_ended: bool) -> bool {
         let now = Instant::now();
-        // Most have their agent by then.
+        // Delay the first keep-alive, because most jobs get an agent within this time.
         let next = if has_ended { now } else { now + 2 * AGAIN_FIRST };
         let first = Tries { first: now, next, pause: Pause::default(), count: 0, failure: None };
         self.tries.entry((run, has_ended)).or_insert(first).next <= now
     }
 
-    /// Whether nothing of the run is left at the forge.
+    /// Cleans up after an ended run, or sends a keep-alive for a queued run. Returns true if
+    /// nothing of the run remains on the forge.
     async fn serve(&self, state: &State, (run, hire, job): Row<'_>) -> Result<bool, ForgeError> {
         if hire.registration.is_empty() {
             let never_began = job.is_some_and(|job| job.attempts == 0);
@@ -168,7 +175,8 @@ impl Settler<'_> {
             Some(it) if it.conclusion == Conclusion::Failure => {
                 (it.conclusion, format!("Failed: {}", it.message))
             }
-            // Without its outputs what needs it must not go on.
+            // Report a failure even if the job succeeded, because dependent jobs must not run
+            // without its outputs.
             Some(_) | None => {
                 (Conclusion::Failure, "The job's result did not reach the forge".to_owned())
             }
@@ -176,7 +184,8 @@ impl Settler<'_> {
         taken.end(result, &why).await.map(|()| true)
     }
 
-    /// Whether nothing more is owed for this lost job. `asked`: of workflows' runs, in this look.
+    /// Tries to re-run a lost job on GitHub. Returns true if no further try is needed. `asked`
+    /// caches the result for each workflow run during this pass.
     async fn run_again(
         &self,
         state: &State,
@@ -191,7 +200,8 @@ impl Settler<'_> {
         }
         let is_of_it = |hire: &Hire| hire.job.as_ref().is_some_and(|it| it.run == job.run);
         let its = || state.hires_of(&link.name).filter(|row| is_of_it(row.1));
-        // GitHub may know of a loss before the lease is over, and until then the job may still act.
+        // Wait for all of the workflow run's jobs here. GitHub may notice a loss before the lease
+        // expires, and until then the job can still have side effects.
         let answer = match its().any(|(.., job)| job.is_some_and(|it| it.outcome().is_none())) {
             true => Ok(Rerun::Later),
             false => {
@@ -210,7 +220,7 @@ impl Settler<'_> {
         asked.entry(job.run).or_insert(answer.map(|it| it != Rerun::Later)).clone()
     }
 
-    /// Ends the leases of silent agents whose jobs the forge has ended.
+    /// Expires the leases of unresponsive agents if the forge reports that their jobs have ended.
     async fn ask_about_silent(&self, state: &State) -> anyhow::Result<()> {
         let link = self.link;
         let of = |lease: &Lease| {
@@ -238,7 +248,8 @@ impl Settler<'_> {
         Ok(())
     }
 
-    /// A label that the bridge has no more, and no runs of: its scale set goes, or its spare runner.
+    /// Deletes the scale set or spare runner of a label that the bridge no longer serves and that
+    /// has no runs.
     async fn give_up(&mut self, label: &str) -> anyhow::Result<()> {
         let (link, now) = (self.link, Instant::now());
         let (since, next) = self.refused.get(label).copied().unwrap_or((now, now));
@@ -278,8 +289,8 @@ impl Settler<'_> {
     }
 }
 
-/// Whether the farm lost a job that may run twice, and that only its forge can begin again. Only of a first
-/// attempt, so that it happens once.
+/// Whether the farm lost a job that may run twice and that only the forge can restart. Only first
+/// attempts qualify, so a job is re-run at most once.
 fn is_owed((_, hire, job): Row<'_>) -> bool {
     let class = job.and_then(Job::outcome).and_then(|outcome| outcome.class);
     hire.spot

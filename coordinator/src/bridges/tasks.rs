@@ -40,19 +40,21 @@ use crate::intake::task::plan_task;
 use crate::intake::trust::{Origin, of_forge};
 use crate::replica::ProposeError;
 
-/// How often it is seen whether a job waits.
+/// Interval between checks for waiting jobs.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// So long a job without labels is left to runners that can call workflows. Those behind it wait, too.
+/// How long a job without labels is left for other runners, which can call reusable workflows. Jobs
+/// queued behind it wait as well.
 const LEFT_TO_OTHERS: Duration = Duration::from_secs(10);
 
-/// How long it is tried to admit a job that the forge has given away: well before it takes that for dead.
+/// Time limit for admitting a task that the forge has handed out. Well below the time after which
+/// the forge considers the task dead.
 const ADMIT_MAX: Duration = Duration::from_secs(120);
 
-/// What the forges call a job's own token among its secrets.
+/// The names under which forges include a job's own token in its secrets.
 const TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
 
-/// What an attempt reports with.
+/// A task taken from the forge, with the credentials that an attempt needs to report on it.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Taken {
     pub(crate) runner: Runner,
@@ -60,7 +62,7 @@ pub(crate) struct Taken {
     pub(crate) runtime_token: String,
 }
 
-/// Takes jobs with this label while there is room for them, until `stop`.
+/// Takes jobs with this label whenever the farm has capacity, until `stop` is cancelled.
 pub(super) async fn take(link: &Link, gitea: &Gitea, label: &str, stop: &CancellationToken) {
     let (about, mut pause) = (format!("take {label}"), Pause::default());
     let mut taker = Taker { link, gitea, label, runner: None, is_unsure: true, anybodys: None };
@@ -77,11 +79,11 @@ struct Taker<'a> {
     link: &'a Link,
     gitea: &'a Gitea,
     label: &'a str,
-    /// The label's session: a registration that has no task yet.
+    /// The label's session: a registered runner that has no task yet.
     runner: Option<Runner>,
-    /// The session may have been given a task that nobody heard of.
+    /// Whether the forge may have assigned the runner a task whose response was lost.
     is_unsure: bool,
-    /// The newest job without labels, and since when that is in the way.
+    /// The ID of the newest job without labels, and when it was first seen.
     anybodys: Option<(u64, Instant)>,
 }
 
@@ -90,7 +92,8 @@ impl Taker<'_> {
         let Self { link, gitea, label, .. } = *self;
         if self.is_unsure {
             self.runner = link.session(label).await?;
-            // Forgejo gives it again. With Gitea it is lost, and this runner would get no other.
+            // Forgejo redelivers a lost task. Gitea does not, and would never give this runner
+            // another task, so replace the runner.
             if let Some(runner) = self.runner.take_if(|_| gitea.forge == Forge::Gitea) {
                 gitea.delete(runner.id).await?;
                 link.note_session(label, None::<&Runner>).await?;
@@ -100,7 +103,8 @@ impl Taker<'_> {
         if !self.is_unsure && !self.is_wanted().await? {
             return Ok(false);
         }
-        // Gitea gives a job away once: from there to the log the lead must not change.
+        // Gitea hands out a task only once, so keep the leadership until the task is in the Raft
+        // log.
         let Some(_leads) = link.farm.replica.keep_leading().await else { return Ok(false) };
         self.is_unsure = true;
         let runner = match self.runner.take() {
@@ -130,7 +134,8 @@ impl Taker<'_> {
         Ok(took)
     }
 
-    /// The forge gives out the oldest job that fits.
+    /// Whether to request a task now. The forge hands out the oldest matching job, so the bridge
+    /// cannot choose one.
     async fn is_wanted(&mut self) -> Result<bool, ForgeError> {
         let has_room = self.link.room(&self.link.farm.replica.view(), self.label) > 0;
         let jobs = self.gitea.jobs_lately().await?;
@@ -140,14 +145,15 @@ impl Taker<'_> {
         if !has_room || fitting().all(|job| job.is_anybodys()) {
             return Ok(false);
         }
-        // The list is a moment old, and those before it may be taken by now: so it counts wherever it stands.
+        // The list is slightly stale and earlier jobs may be gone, so a job without labels causes a
+        // wait wherever it is in the queue.
         let Some(anybodys) = fitting().rfind(|job| job.is_anybodys()) else { return Ok(true) };
         let known = self.anybodys.filter(|(id, _)| *id == anybodys.id);
         let (_, since) = *self.anybodys.insert(known.unwrap_or((anybodys.id, Instant::now())));
         Ok(since.elapsed() >= LEFT_TO_OTHERS)
     }
 
-    /// Makes a run of the task, or tells the forge why there is none.
+    /// Admits the task as a run, or fails the task on the forge with the reason.
     async fn admit(&self, runner: Runner, mut task: Task) -> anyhow::Result<()> {
         let Self { link, label, .. } = *self;
         let runtime_token = take_tokens(&mut task);
@@ -163,7 +169,8 @@ impl Taker<'_> {
                 Some(ProposeError::Rejected(Rejection::HiredMeanwhile)) => continue,
                 Some(ProposeError::Busy) if Instant::now() < until => (),
                 None if Instant::now() < until && !error.is::<Unfit>() => (),
-                // It may be in the log all the same, and then the next leader has it.
+                // The proposal may still have been committed, in which case the next leader runs
+                // the task.
                 Some(ProposeError::Unknown | ProposeError::Stopped) => return Err(error),
                 Some(ProposeError::NotLeader) if self.gitea.forge == Forge::Forgejo => {
                     return Err(error);
@@ -208,7 +215,8 @@ impl Taker<'_> {
         );
         let (spec, mut planned) = (link.hired_spec(label).await?, Arc::clone(task));
         if trust == Trust::Foreign && !it.foreign {
-            // The forge gives `pull_request_target` all of them, and its agent runs strangers' jobs.
+            // The forge gives `pull_request_target` jobs all secrets, but this job will run on an
+            // agent for untrusted jobs.
             Arc::make_mut(&mut planned).secrets.retain(|name, _| TOKENS.contains(&name.as_str()));
         }
         let page = format!("{}/{repository}/actions/runs/{}", spec.server, text("/run_number"));
@@ -226,10 +234,11 @@ impl Taker<'_> {
     }
 }
 
-/// Whose commit an event is about, if that is known.
+/// The repository that the event's commit comes from, if known.
 fn head_of<'a>(event: &'a Value, repository: &'a str) -> Option<&'a str> {
     match (event.pointer("/pull_request/head"), event.pointer("/workflow_run/head_repository")) {
-        // Pushed to `refs/for/` (AGit), so of no branch: that needs no fork, and no right to write.
+        // An AGit pull request, pushed to `refs/for/`, has no branch. Creating one takes neither a
+        // fork nor write access.
         (Some(head), _) if head["label"] == "" => None,
         (Some(head), _) => head["repo"]["full_name"].as_str(),
         (None, Some(head)) => head["full_name"].as_str(),
@@ -237,7 +246,8 @@ fn head_of<'a>(event: &'a Value, repository: &'a str) -> Option<&'a str> {
     }
 }
 
-/// What caused a job: of one in a called workflow Forgejo says only that.
+/// The name of the event that triggered a job. Forgejo reports only `workflow_call` for a job in a
+/// reusable workflow, so the real event is inferred from the payload.
 fn cause_of<'a>(event: &Value, name: &'a str) -> &'a str {
     let causes = [
         ("comment", "issue_comment"),
@@ -248,12 +258,13 @@ fn cause_of<'a>(event: &Value, name: &'a str) -> &'a str {
     cause.map_or(name, |(_, cause)| cause)
 }
 
-/// Another try would change nothing.
+/// A permanent reason why a task cannot run. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Unfit(String);
 
-/// Out of the context, which is stored as it is; answers the one for artifacts.
+/// Removes all tokens from the task's context, which is stored unencrypted. Returns the runtime
+/// token, which artifact uploads use.
 fn take_tokens(task: &mut Task) -> String {
     let mut runtime_token = String::new();
     task.context.retain(|name, value| {
@@ -283,7 +294,7 @@ fn plan(
     let made =
         steading_pipeline::of_forge(&file, &task.workflow_payload, &needs, (labels, &github));
     let made = made.map_err(Unfit)?;
-    // As the forges' own runners have them.
+    // Match the values that the forges' own runners provide.
     github["server_url"] = text("server_url").trim_end_matches('/').into();
     github["workflow"] = made.name.unwrap_or_else(|| file.clone()).into();
     let sealed = documents.all().sealer().seal(&task.secrets)?;
@@ -292,7 +303,7 @@ fn plan(
     let submission = Submission {
         file,
         pipeline: made.text,
-        // An empty folder: the source is at the forge.
+        // An empty source tree, because the job checks out its source from the forge.
         source: digest_of(b""),
         event_name: text("event_name"),
         git_ref: text("ref"),
@@ -336,7 +347,7 @@ fn plan(
 }
 
 impl Taken {
-    /// Whether the forge still waits for the task. Asking is no sign of life.
+    /// Whether the task is still open on the forge. This request does not count as a keep-alive.
     pub(super) async fn is_open(&self) -> Result<bool, ForgeError> {
         match self.runner.update_log((self.task, 0), &[], false).await {
             Err(error) if error.is_gone() => Ok(false),
@@ -344,7 +355,7 @@ impl Taken {
         }
     }
 
-    /// Keeps the task alive; false where the forge has ended it.
+    /// Sends a keep-alive. Returns false if the forge has ended the task.
     pub(super) async fn keep_alive(&self) -> Result<bool, ForgeError> {
         let state = TaskState { id: self.task, ..TaskState::default() };
         match self.runner.update_task(&state, &BTreeMap::new()).await {
@@ -359,13 +370,13 @@ impl Taken {
         let rows: Vec<LogRow> = text.lines().map(row).collect();
         let index = self.runner.update_log((self.task, 0), &[], false).await?;
         match self.runner.update_log((self.task, index), &rows, is_last).await {
-            // An attempt has closed it.
+            // An attempt has already closed the log.
             Err(error) if error.takes_no_rows() => Ok(()),
             said => said.map(drop),
         }
     }
 
-    /// Ends the task, unless an attempt or the forge has.
+    /// Ends the task, unless an attempt or the forge already has.
     pub(super) async fn end(&self, result: Conclusion, why: &str) -> Result<(), ForgeError> {
         let (result, stopped_at) = (Some(result), Some(now_ms()));
         let state = TaskState { id: self.task, result, stopped_at, steps: Vec::new() };

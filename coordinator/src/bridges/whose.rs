@@ -1,4 +1,4 @@
-//! Whose job a forge's own runner has got.
+//! Identifies the job that a forge's own runner has received, and determines its trust level.
 
 use steading_core::{ForgeJob, Title};
 use steading_model::Trust;
@@ -8,19 +8,19 @@ use steading_proto::v1;
 use super::link::{Api, Link};
 use crate::intake::trust::{Origin, of_forge};
 
-/// Whose job a runner has got.
+/// The identity of the job that a runner has received.
 #[derive(Debug)]
 pub(crate) enum Whose {
-    /// Forgejo and Gitea do not tell of their own runners.
+    /// Forgejo and Gitea do not reveal which job their own runner has.
     Unknown,
     Known(ForgeJob, Title),
-    /// It is none that this bridge could have.
+    /// The job's repository is outside the bridge's scope.
     Elsewhere,
 }
 
 impl Link {
-    /// `said`: by the runner, before anything of the job has run. It names the run; who is behind that, GitHub
-    /// is asked.
+    /// Identifies the job from what the runner reported before any step ran. The report only names
+    /// the workflow run; its actor and source repository are fetched from GitHub.
     pub(crate) async fn whose(&self, said: &v1::BeginJobRequest) -> Result<Whose, ForgeError> {
         let Api::GitHub(github) = &self.api else { return Ok(Whose::Unknown) };
         let is_name = |part: &str| {
@@ -61,7 +61,7 @@ impl Link {
         Ok(Whose::Known(job, title))
     }
 
-    /// Why a job of this trust must not run on this bridge's agents.
+    /// Returns the reason if a job with this trust level must not run on this bridge's agents.
     pub(crate) fn refusal(&self, trust: Trust) -> Option<String> {
         (trust == Trust::Foreign && !self.definition.foreign).then(|| {
             "this job comes from a fork or Dependabot, and cannot run on a machine shared with \

@@ -11,7 +11,7 @@
 //! - Entries are stored as objects and not as rows of the replicated state. A build may save
 //!   thousands of them, and losing one costs only time.
 //! - Keys with a common prefix map to paths with a common prefix, so a directory listing can answer
-//!   a lookup by restore key (see the `place` module).
+//!   a lookup by restore key (see the `key_path` module).
 //! - An entry is created only if it does not exist. The first writer wins, even against a
 //!   concurrent job or an old leader. The response to a later save reports that the key is taken,
 //!   and identifies the existing content.
@@ -47,19 +47,19 @@ pub(crate) use sweep::run as sweep;
 
 pub(crate) const FOLDER: &str = "caches";
 
-/// Longest key or version, bytes. GitHub's clients allow keys of 512 characters.
+/// Maximum length of a key or version, in bytes. GitHub's clients allow keys of 512 characters.
 const TEXT_BYTES_MAX: usize = 2_048;
 
-/// Most keys to restore from. What GitHub's clients allow.
+/// Maximum number of restore keys, the same as in GitHub's clients.
 const RESTORE_KEYS_MAX: usize = 10;
 
-/// An entry is marked as read at most this often.
+/// Minimum interval between updates of an entry's last-read marker.
 const READ_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
-/// Broken entries that are passed over for one question.
+/// Maximum number of invalid entries that one prefix lookup skips.
 const BROKEN_MAX: usize = 100;
 
-/// The caches of all projects.
+/// The `actions/cache` entries of all projects.
 #[derive(Clone, Debug)]
 pub(crate) struct Caches {
     objects: Origin,
@@ -67,7 +67,7 @@ pub(crate) struct Caches {
     swept: sweep::Due,
 }
 
-/// An entry as it is kept.
+/// The stored JSON form of a cache entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Kept {
     key: String,
@@ -78,12 +78,12 @@ struct Kept {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     root: String,
     bytes: u64,
-    /// None for a run from before the farm had projects.
+    /// `None` if a legacy run without a project saved the entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     saved: Option<Saved>,
 }
 
-/// Where an entry came from.
+/// The agent and run that saved an entry, and the time of the save.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Saved {
     agent: String,
@@ -98,12 +98,12 @@ impl Kept {
 }
 
 impl Caches {
-    /// `objects`: where every coordinator finds them.
+    /// `objects` is the store for the entries, which all coordinators must share.
     pub(crate) fn new(objects: Origin, front: Front) -> Self {
         Self { objects, front, swept: sweep::Due::default() }
     }
 
-    /// The entry that the job gets, if there is one.
+    /// Returns the best entry for the request's key and restore keys, if any entry matches.
     pub(crate) async fn find(
         &self,
         scope: &Scope,
@@ -126,7 +126,8 @@ impl Caches {
                     return Ok(exact);
                 }
             }
-            // What trusted runs saved first: somebody's try from a checkout of main must not hide it.
+            // Search the entries of trusted runs first, so that a manual run from a checkout of the
+            // same ref cannot shadow them.
             for branch in of_one_ref.iter().rev() {
                 let (shelf, mut folders) = (branch.shelf(&version), HashMap::new());
                 for key in std::iter::once(&key).chain(&restore_keys) {
@@ -140,7 +141,7 @@ impl Caches {
         Ok(None)
     }
 
-    /// Keeps the entry, unless its key is taken: says by what.
+    /// Saves an entry. Returns false if the key is already taken.
     pub(crate) async fn save(&self, scope: &Scope, entry: v1::CacheEntry) -> Result<bool, Status> {
         check("key", &entry.key)?;
         check("version", &entry.version)?;
@@ -154,7 +155,7 @@ impl Caches {
             version: entry.version,
             branch: branch.name.clone(),
             saved: scope.space.project().map(saved),
-            // Of an archive it is known.
+            // For an archive, take the size from the digest instead of trusting the request.
             bytes: entry.archive_digest.parse().map_or(entry.bytes, |digest: Digest| digest.size),
             archive: entry.archive_digest,
             root: entry.root_digest,
@@ -174,8 +175,9 @@ impl Caches {
         Ok(created)
     }
 
-    /// The entry with this key, or else the newest whose key begins so. `folders`: what was listed
-    /// for the question before, which may take seconds.
+    /// Returns the entry whose key equals `prefix`, or else the newest entry whose key starts with
+    /// `prefix`. `folders` caches directory listings within one lookup, because a listing can take
+    /// seconds.
     async fn newest(
         &self,
         scope: &Scope,
@@ -206,8 +208,8 @@ impl Caches {
         Ok(None)
     }
 
-    /// The entry that lies there, and marks it as read. One whose content is gone goes, and one
-    /// that is not believed: its key is free again.
+    /// Reads the entry at `path` and marks it as read. An entry whose content is missing, or that a
+    /// quarantined agent saved, is deleted so that its key can be reused.
     async fn read(
         &self,
         scope: &Scope,
@@ -243,8 +245,8 @@ impl Caches {
         Ok(missing.map_err(|error| Status::unavailable(error.to_string()))?.is_empty())
     }
 
-    /// Says that the entry was read, at most once in [`READ_EVERY`]. Where that fails, the entry
-    /// may go early.
+    /// Updates the entry's last-read marker, at most once per `READ_MARK_INTERVAL`. If the update
+    /// fails, the entry may be evicted early.
     async fn mark(&self, path: &str) {
         if !self.swept.is_read(path) {
             return;

@@ -1,24 +1,27 @@
-//! Where the entry of a key lies, so that a folder's list tells what begins like another key.
+//! Maps a cache key to an object path. The mapping preserves prefixes, so a directory listing finds
+//! all keys that start with a restore key.
 
-/// Longest part of a path, bytes: no file system takes names of more than 255.
+/// Maximum length of a path component, in bytes. File systems limit names to 255 bytes.
 const PART_BYTES_MAX: usize = 200;
 
-/// Longest path of a key, bytes, but for a hash at its end: names in buckets have 1,024.
+/// Maximum length of a key's path, in bytes, excluding the trailing hash. Buckets limit object
+/// names to 1,024 bytes.
 const PATH_BYTES_MAX: usize = 600;
 
-/// Ends the name of an entry.
+/// Suffix of an entry's object.
 pub(super) const ENTRY: &str = ".e";
 
-/// Ends the name of the object that is written when the entry is read.
+/// Suffix of the marker object that records an entry's last read.
 pub(super) const READ: &str = ".r";
 
-/// The key as a path. What begins like a key lies where its path does, and goes on with the same
-/// letters. Behind [`PATH_BYTES_MAX`] only the same key leads to the same place.
+/// Encodes `key` as a path. If one key is a prefix of another, the same holds for their paths.
+/// Beyond [`PATH_BYTES_MAX`], the key is hashed and only an exact match works.
 pub(super) fn of(key: &str) -> String {
     let (mut path, mut part) = (String::new(), 0);
     for byte in key.bytes() {
         if path.len() >= PATH_BYTES_MAX {
-            // No other path goes on like this. Half of the hash, as the part has to stay short.
+            // No other path has `+` followed by hex digits. Only half of the hash is used, to keep
+            // the component short.
             return format!("{path}+{}", &blake3::hash(key.as_bytes()).to_hex()[..32]);
         }
         match byte {

@@ -1,13 +1,14 @@
-//! Whose caches a job reads, and where it writes.
+//! Decides which `actions/cache` entries a job may read, and where the job writes.
 //!
-//! | run | reads | writes |
+//! A run's branches are its own ref, the target of its pull request, and the default branch.
+//!
+//! | Trust level | Reads, in order | Writes to |
 //! | --- | --- | --- |
-//! | trusted | what trusted runs saved for its branches | that of its own branch |
-//! | own | for each of its branches what own runs saved, then what trusted ones did | the first |
-//! | foreign | what its pull request saved, then what trusted runs did for its branches | the first |
+//! | Trusted | The entries of trusted runs for each branch | Its own branch |
+//! | Regular | For each branch, the entries of regular runs and then of trusted runs | The regular entries of its own branch |
+//! | Untrusted | The entries of its pull request, then those of trusted runs for each branch | Its pull request |
 //!
-//! Its branches are its ref, the target of its pull request, and the default branch. A run from before
-//! the farm had projects has them as they were, by the project's name.
+//! Legacy runs without a project keep the old layout, which is keyed by project name.
 
 use std::collections::BTreeMap;
 
@@ -17,31 +18,32 @@ use steading_pipeline::refs_of;
 
 use super::FOLDER;
 
-/// Whose caches a job sees.
+/// The cache entries that a job can access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Scope {
     pub(crate) space: Space,
-    /// Its own first, to which it writes.
+    /// The branches to search, in order. The job writes only to the first.
     pub(crate) branches: Vec<Branch>,
-    /// Who asks, and for which run.
+    /// The agent that makes the request.
     pub(crate) agent: String,
     pub(crate) run: u64,
-    /// Agents, each with the time from which on what it saved is not believed, in milliseconds.
+    /// Maps each quarantined agent to the start of its quarantine, in Unix milliseconds. Entries
+    /// that the agent saved since then are rejected.
     pub(crate) quarantined: BTreeMap<String, u64>,
 }
 
-/// What runs of one kind saved for one ref.
+/// The entries that runs of one trust level saved for one ref.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Branch {
-    /// Its entries share a bound with all others there.
+    /// The directory of the entries. All entries in a directory share one size quota.
     pub(super) folder: String,
     pub(super) name: String,
-    /// The job's word counts that an entry's content is gone.
+    /// Whether the job may delete an entry by reporting that its content is missing.
     pub(super) may_remove: bool,
 }
 
 impl Scope {
-    /// `github`: the context of the job's run.
+    /// `github` is the `github` context of the job's run.
     pub(crate) fn new(
         cluster: &str,
         project: &ProjectName,
@@ -50,7 +52,7 @@ impl Scope {
     ) -> Self {
         let refs = refs_of(github);
         let Some(tenancy) = tenancy else {
-            // No name of a project has a `=`.
+            // Project names never contain `=`, so the replacement cannot cause a collision.
             let folder = format!("{cluster}.{project}").replace('/', "=");
             let branch = |name| Branch { folder: folder.clone(), name, may_remove: true };
             return Self { branches: refs.into_iter().map(branch).collect(), ..Self::default() };
@@ -58,8 +60,8 @@ impl Scope {
         Self::of_refs(cluster, tenancy, &refs)
     }
 
-    /// Of a job of a forge's CI. Its names have the forge and the repository before them, so that they are no other
-    /// job's.
+    /// Returns the scope of a job that comes from a forge's own CI. The branch names are prefixed
+    /// with the forge and the repository, so they cannot collide with those of other jobs.
     pub(crate) fn of_forge(cluster: &str, project: ProjectId, url: &str, job: &ForgeJob) -> Self {
         let server = url.split('/').nth(2).unwrap_or(url);
         let refs: Vec<String> = job.refs.iter().map(|name| format!("{server} {name}")).collect();
@@ -69,10 +71,12 @@ impl Scope {
 
     fn of_refs(cluster: &str, tenancy: &Tenancy, refs: &[String]) -> Self {
         let branch = |of: Trust, name: &str| {
-            // Nor a `+`. Strangers fill a bound of their own, and so push out nobody else's entries.
+            // Project names never contain `+`. Untrusted runs have a separate directory and quota,
+            // so they cannot evict other runs' entries.
             let apart = if of == Trust::Foreign { "+foreign" } else { "" };
             let folder = format!("{cluster}+{}{apart}", tenancy.project.counter());
-            // Who merely says a ref leaves nothing for the runs of which that is known.
+            // Verified runs use separate entries, so a run with an unverified ref cannot poison
+            // their cache.
             let mark = if of == Trust::Own && tenancy.vouched { "+vouched" } else { "" };
             Branch { folder, name: format!("{of}{mark} {name}"), may_remove: of == tenancy.trust }
         };
@@ -88,19 +92,19 @@ impl Scope {
     }
 }
 
-/// Whose blobs the entries of a folder name.
+/// Returns the cache namespace that holds the content of the entries in `folder`.
 pub(super) fn space_of(folder: &str) -> Space {
     let number = folder.split('+').nth(1).and_then(|number| number.parse().ok());
     number.map_or(Space::UNDIVIDED, Space::from_number)
 }
 
 impl Branch {
-    /// Without the kind of runs.
+    /// Returns the ref without the trust level prefix.
     pub(super) fn git_ref(&self) -> &str {
         self.name.split_once(' ').map_or(&self.name, |(_, git_ref)| git_ref)
     }
 
-    /// Where its entries of a version lie.
+    /// Returns the directory that holds this branch's entries for `version`.
     pub(super) fn shelf(&self, version: &str) -> String {
         let hash = blake3::hash(format!("{}\n{version}", self.name).as_bytes()).to_hex();
         format!("{FOLDER}/{}/{hash}", self.folder)

@@ -1,4 +1,4 @@
-//! Removes entries that nobody reads, and those beyond what a project may have.
+//! Evicts `actions/cache` entries that are unused or that exceed their project's quota.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,40 +15,43 @@ use super::scope::space_of;
 use super::{Caches, FOLDER, Kept, READ_EVERY, parts};
 use crate::replica::Replica;
 
-/// Most that the entries of a project have together, bytes. What GitHub allows.
+/// Maximum total size of a project's entries, the same as on GitHub.
 const PROJECT_BYTES_MAX: u64 = 10 << 30;
 
-/// What an entry counts at least, bytes: 100,000 of them fill a project, for each takes its time
-/// when the others are looked through.
+/// Minimum size charged for an entry. This limits a project to about 100,000 entries, because every
+/// entry slows down listings.
 pub(super) const ENTRY_BYTES_MIN: u64 = 100 << 10;
 
-/// Entries go when nobody read them for as long. As on GitHub.
+/// An entry is evicted after being unread for this long, as on GitHub.
 const UNREAD_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// How often projects are looked at that saved something, and how often all.
+/// How often to sweep the projects that saved an entry. All projects are swept once per
+/// `FULL_SWEEP_INTERVAL`.
 const PERIOD: Duration = Duration::from_secs(60);
 const ALL_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
-/// When first: a replica that is alone leads by then, and many runs on a laptop are short.
+/// Delay before the first sweep. It is long enough for a single replica to become the leader, and
+/// short because local runs often end quickly.
 const FIRST_AFTER: Duration = Duration::from_secs(2);
 
-/// Entries whose sizes are read at once.
+/// Maximum number of entries that are read concurrently.
 const READS_AT_ONCE: usize = 32;
 
-/// Most paths remembered as marked; beyond it all are forgotten, and marked once more.
+/// Maximum number of remembered read markers. When the limit is reached, all are forgotten and the
+/// entries are marked again on their next read.
 const MARKED_MAX: usize = 100_000;
 
 /// The sizes of entries, by path and write time. A key that is removed and saved again has a new
 /// write time, so its size is read again.
 type Sizes = HashMap<(String, SystemTime), u64>;
 
-/// What is to be done.
+/// Tracks which projects need a sweep, and when each entry was last marked as read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Due(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Folders of projects that saved something.
+    /// Directories of the projects that saved an entry since the last sweep.
     saved: BTreeSet<String>,
     marked: HashMap<String, Instant>,
 }
@@ -58,7 +61,8 @@ impl Due {
         self.0.lock().saved.insert(project.to_owned());
     }
 
-    /// Whether it is time to mark the entry as read. The caller does.
+    /// Whether the entry's last-read marker is due for an update. If so, the caller must write the
+    /// marker.
     pub(super) fn is_read(&self, path: &str) -> bool {
         let marked = &mut self.0.lock().marked;
         if marked.get(path).is_some_and(|at| at.elapsed() < READ_EVERY) {
@@ -72,7 +76,7 @@ impl Due {
     }
 }
 
-/// Runs until it is dropped; works where the replica leads.
+/// Sweeps periodically while this replica is the leader. Runs until the future is dropped.
 pub(crate) async fn run(replica: Replica, caches: Caches) -> anyhow::Result<()> {
     let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + FIRST_AFTER, PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -84,7 +88,7 @@ pub(crate) async fn run(replica: Replica, caches: Caches) -> anyhow::Result<()> 
             (sizes, all) = (HashMap::new(), None);
             continue;
         }
-        // Whoever begins to lead does not know what others had to do.
+        // A new leader sweeps all projects, because the previous leader's pending list is lost.
         let is_due = all.is_none_or(|at| at.elapsed() > ALL_EVERY);
         let projects = match is_due {
             true => caches.objects.folders(FOLDER).await,
@@ -92,7 +96,8 @@ pub(crate) async fn run(replica: Replica, caches: Caches) -> anyhow::Result<()> 
         };
         let swept = async {
             for project in projects? {
-                // Not this machine's clock: set wrong, it would remove everything.
+                // Use the replicated state's clock, because a wrong local clock could expire every
+                // entry.
                 let now = UNIX_EPOCH + Duration::from_millis(replica.view().now().as_ms());
                 caches.sweep(&project, now, PROJECT_BYTES_MAX, &mut sizes).await?;
             }
@@ -154,7 +159,8 @@ impl Caches {
         Ok(())
     }
 
-    /// Counts a project's entries whose keys begin so, and removes them if it `deletes`.
+    /// Counts the project's entries whose keys start with `prefix`, and removes them if `deletes`
+    /// is set.
     pub(crate) async fn forget(
         &self,
         space: Space,
@@ -178,7 +184,7 @@ impl Caches {
         Ok(count)
     }
 
-    /// What all entries name.
+    /// Returns the content of all entries as GC roots.
     pub(crate) async fn roots(&self) -> Result<Vec<(Space, Root)>, OriginError> {
         let read = |name: String| async move {
             let bytes = self.objects.object(&parts(&format!("{FOLDER}/{name}"))).await?;
@@ -194,7 +200,8 @@ impl Caches {
         stream::iter(entries).map(read).buffer_unordered(READS_AT_ONCE).try_concat().await
     }
 
-    /// With its size, which is read unless it is known.
+    /// Returns `path` with the size charged for its entry. The entry is read only if `known` is
+    /// `None`.
     async fn sized(&self, path: String, known: Option<u64>) -> Result<(String, u64), OriginError> {
         if let Some(size) = known {
             return Ok((path, size));

@@ -1,3 +1,5 @@
+//! Tests lookup order, branch isolation and eviction of `actions/cache` entries.
+
 use std::collections::HashMap;
 
 use serde_json::json;
@@ -36,7 +38,8 @@ impl Farm {
         self.caches.save(scope, entry).await.unwrap()
     }
 
-    /// The key of what a job gets that wants the first and takes what begins like the others.
+    /// Looks up `keys[0]` with the remaining keys as restore keys, and returns the matching entry's
+    /// key.
     async fn find(&self, scope: &Scope, keys: &[&str]) -> Option<String> {
         let request = v1::FindCacheRequest {
             key: keys[0].to_owned(),

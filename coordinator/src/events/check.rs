@@ -1,4 +1,5 @@
-//! `stead project check`: what stands between a push and its check.
+//! Implements `stead project check`, which finds anything that would keep a push from producing a
+//! commit status: tokens, webhooks, workflows and agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,13 +15,13 @@ use super::poll::NO_COMMIT;
 use super::{Events, Link};
 use crate::intake::trust::trusts;
 
-/// How long a forge may take for all that is asked of one repository.
+/// Timeout for all forge requests about one repository.
 const ASK_MAX: Duration = Duration::from_secs(10);
 
-/// So many events that wait are worth telling.
+/// Number of waiting events at which a backlog is reported.
 const BACKLOG: usize = 20;
 
-/// What workflows listen to in vain there.
+/// Triggers that Gitea and Forgejo never send.
 const NOT_OF_GITEA: [&str; 3] = ["release:created", "release:released", "release:prereleased"];
 
 #[derive(Default)]
@@ -90,7 +91,8 @@ impl Events {
     ) -> anyhow::Result<Findings> {
         let (link, mut all) = (self.link(name)?, Findings::default());
         let found = self.find(&link, Duration::ZERO).await?;
-        // Nothing else tells a token's scopes. No forge has this commit.
+        // The only way to test a token's scopes is to try posting a status. The all-zero commit
+        // does not exist, so nothing is changed.
         let probe = Status {
             state: "pending",
             context: "steading".to_owned(),
@@ -119,7 +121,8 @@ impl Events {
             ));
         }
         if !trusts(project, &found.default_ref) {
-            // The option replaces the list.
+            // `--trusted-ref` replaces the whole list, so the suggested command repeats the
+            // existing refs.
             let refs = [&found.default_ref].into_iter().chain(&project.trusted_refs);
             let refs = refs.map(|it| format!(" --trusted-ref '{}'", it.replace('\'', r"'\''")));
             all.missing(format!(

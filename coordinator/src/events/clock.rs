@@ -1,5 +1,7 @@
-//! `on.schedule`. The times are worked out here, outside of `apply`; the proposal names when the schedule last
-//! fired, so that two leaders fire once.
+//! Creates events for `on.schedule` triggers.
+//!
+//! Due times are computed outside `apply`. Each proposal includes the time at which the schedule
+//! last fired, so two leaders cannot fire it twice.
 
 use croner::Cron;
 use croner::parser::CronParser;
@@ -11,14 +13,16 @@ use steading_core::{Cause, NewEvent, Schedule};
 use super::payload::new_event;
 use super::{Events, FOUND_FOR};
 
-/// Least time between two firings, as on GitHub, and how late one is made up for, minutes.
+/// Minimum interval between two firings of a schedule, in minutes, as on GitHub. A missed firing is
+/// made up for at most `LATE_MINUTES_MAX` late.
 const APART_MINUTES: u64 = 5;
 const LATE_MINUTES_MAX: u64 = 24 * 60;
 
 pub(super) const MINUTE_MS: u64 = 60_000;
 
 impl Events {
-    /// Fires those of a repository that are due. `began_ms`: when this leader did.
+    /// Creates an event for each of the repository's schedules that is due. `began_ms` is the start
+    /// of this leader's term.
     pub(super) async fn fire(&self, name: &str, began_ms: u64) -> anyhow::Result<()> {
         let (state, now) = (self.replica.view(), now_ms());
         for workflow in state.workflows(name) {
@@ -39,19 +43,21 @@ impl Events {
     }
 }
 
+/// Parses a schedule's cron expression and time zone.
+///
 /// # Errors
 ///
-/// What is wrong with it, for people.
+/// A message for the user if either is invalid.
 pub(super) fn read(Schedule { cron, zone, .. }: &Schedule) -> Result<(Cron, TimeZone), String> {
-    // GitHub takes `5/15` for `5-59/15`.
+    // GitHub reads `5/15` as `5-59/15`.
     let parsed = CronParser::builder().sloppy_ranges(true).build().parse(cron);
     let parsed = parsed.map_err(|error| format!("invalid schedule `{cron}`: {error}"))?;
     Ok((parsed, crate::zone::named(zone)?))
 }
 
-/// Of times that were missed the last is made up for.
+/// Whether the schedule should fire now. Several missed times result in a single firing.
 fn is_due(schedule: &Schedule, began_ms: u64, now_ms: u64) -> bool {
-    // A clock was wrong.
+    // A last firing in the future means that a clock was wrong. Use the start of the term instead.
     let last_ms = Some(schedule.last.as_ms()).filter(|last| *last <= now_ms).unwrap_or(began_ms);
     let apart = if schedule.has_fired { APART_MINUTES } else { 1 };
     let earliest =
@@ -77,9 +83,9 @@ mod tests {
         check("30 9 * * 1-5", "", "2027-01-01T00:00", 4 * 24, &["01T09:30", "04T09:30"]);
         check("* * * * *", "", "2027-01-01T23:48", 0, &["01T23:49", "01T23:54", "01T23:59"]);
         check("50/5 * * * *", "", "2027-01-01T23:48", 0, &["01T23:50", "01T23:55"]);
-        // Either day counts where both are said, as POSIX has it.
+        // If both the day of the month and the weekday are given, either one matches, as in POSIX.
         check("0 0 2 * sun", "", "2027-01-01T00:00", 4 * 24, &["02T00:00", "03T00:00"]);
-        // Half past two is left out in spring, and comes twice in autumn.
+        // With daylight saving time, 02:30 is skipped in spring and occurs twice in autumn.
         check(
             "30 2 * * *",
             "Europe/Oslo",
@@ -106,7 +112,8 @@ mod tests {
         assert!(is_due(&at("2037-01-01T00:00"), began, ms("2027-01-01T12:00")));
     }
 
-    /// Looks each minute for so many hours, or for a quarter of one. Times are in UTC.
+    /// Evaluates the schedule every minute for `hours` (at least 15 minutes) and compares the
+    /// firings with `want`. Times are in UTC.
     fn check(cron: &str, zone: &str, from: &str, hours: u64, want: &[&str]) {
         let (mut it, mut fired) = (schedule(cron, zone, ms(from) + 300, false), Vec::new());
         for now in (1..(hours * 60).max(15)).map(|minute| ms(from) + minute * MINUTE_MS + 200) {

@@ -1,4 +1,5 @@
-//! What the farm asks of a forge as its CI server. GitHub, Forgejo and Gitea agree on most of it.
+//! Client for the forge APIs that event processing uses: repositories, refs, pull requests,
+//! webhooks and commit statuses. GitHub, Forgejo and Gitea are similar enough to share one client.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +8,22 @@ use serde_json::{Value, json};
 use steading_model::Forge;
 use steading_proto::forge::{ForgeError, Method, RequestBuilder, ask, request, send};
 
-/// Pages of a list that are read.
+/// Maximum number of pages read from a list.
 const PAGES_MAX: usize = 40;
 
 /// The number of releases that a poll reads, in one request.
 const RELEASES_MAX: usize = 30;
 
-/// What a repository's row has sealed.
+/// The secrets stored encrypted in a repository's row.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Secrets {
-    /// Signs its hooks.
+    /// The secret with which the forge signs the repository's webhooks.
     pub(crate) hook: String,
-    /// In place of its forge's; may be empty.
+    /// A token that overrides the forge's token, or empty.
     pub(crate) token: String,
 }
 
-/// A forge, in the name of one token.
+/// A forge API client that authenticates with one token.
 #[derive(Clone)]
 pub(crate) struct Api {
     pub(crate) forge: Forge,
@@ -30,15 +31,15 @@ pub(crate) struct Api {
     pub(crate) token: String,
 }
 
-/// A repository as its forge shows it now.
+/// A repository's current details, as reported by its forge.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) id: u64,
-    /// `OWNER/NAME`.
+    /// The repository's full name, as `OWNER/NAME`.
     pub(crate) name: String,
-    /// A full ref.
+    /// The default branch as a full ref, such as `refs/heads/main`.
     pub(crate) default_ref: String,
-    /// What payloads have as `repository`.
+    /// The forge's JSON for the repository, which event payloads contain as `repository`.
     pub(crate) shown: Value,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct Status {
 }
 
 impl Api {
-    /// Where its REST API begins.
+    /// The base URL of the forge's REST API.
     pub(super) fn root(&self) -> String {
         match (self.forge, self.url.split_once("://")) {
             (Forge::GitHub, Some((scheme, host)))
@@ -70,7 +71,8 @@ impl Api {
         format!("{}/{}.git", self.url, found.name)
     }
 
-    /// Whose the token is. Empty where it may not be asked that, but is one.
+    /// Returns the login of the token's user, or an empty string if the token is valid but may not
+    /// read its user.
     pub(crate) async fn user(&self) -> Result<String, ForgeError> {
         match ask::<Value>(self.call(Method::GET, "user")?).await {
             Ok(user) => Ok(user["login"].as_str().unwrap_or_default().to_owned()),
@@ -79,7 +81,7 @@ impl Api {
         }
     }
 
-    /// `path`: `repos/OWNER/NAME` or `repositories/ID`.
+    /// Fetches a repository. `path` is `repos/OWNER/NAME` or `repositories/ID`.
     pub(crate) async fn repository(&self, path: &str) -> Result<Found, ForgeError> {
         let mut shown: Value = ask(self.call(Method::GET, path)?).await?;
         without_tokens(&mut shown);
@@ -91,8 +93,8 @@ impl Api {
         Ok(Found { id, name, default_ref: format!("refs/heads/{branch}"), shown })
     }
 
-    /// All branches and tags with their commits, in one call that no limit of the API counts: `ls-refs` of
-    /// git's protocol 2 (gitprotocol-v2(5)).
+    /// Lists all branches and tags with their commits. Uses Git's `ls-refs` command
+    /// (gitprotocol-v2(5)), which takes one request and does not count against API rate limits.
     pub(super) async fn refs(&self, found: &Found) -> Result<BTreeMap<String, String>, ForgeError> {
         const LS_REFS: &str = "0014command=ls-refs\n00010009peel\n001bref-prefix refs/heads/\n001aref-prefix refs/tags/\n0000";
         let call = request(Method::POST, &format!("{}/git-upload-pack", self.git_url(found)))?
@@ -104,7 +106,7 @@ impl Api {
             .ok_or_else(|| ForgeError::Unreadable("the forge's list of refs".to_owned()))
     }
 
-    /// The open pull requests, and whether these are all.
+    /// Returns the open pull requests, and whether the list is complete.
     pub(super) async fn pulls(&self, found: &Found) -> Result<(Vec<Value>, bool), ForgeError> {
         match found.shown["has_pull_requests"] == false
             || found.shown["empty"] == true
@@ -145,7 +147,7 @@ impl Api {
         Ok(ask::<Option<_>>(self.call(Method::GET, &path)?).await?.unwrap_or_default())
     }
 
-    /// Those that go to this address.
+    /// Lists the repository's webhooks that point to `url`.
     pub(super) async fn hooks(&self, found: &Found, url: &str) -> Result<Vec<Value>, ForgeError> {
         let (mut hooks, _) = self.list(&format!("repos/{}/hooks?", found.name)).await?;
         hooks.retain(|hook| hook["config"]["url"] == url);
@@ -187,7 +189,8 @@ impl Api {
         send(call.json(status)).await?.good().map(drop)
     }
 
-    /// Until a page is empty: how long one may be is the server's setting.
+    /// Reads pages until one is empty, because the server may use a smaller page size than
+    /// requested. The flag is false if `PAGES_MAX` was reached first.
     async fn list(&self, path: &str) -> Result<(Vec<Value>, bool), ForgeError> {
         let mut all = Vec::new();
         for page in 1..=PAGES_MAX {
@@ -208,7 +211,7 @@ impl Api {
     }
 }
 
-/// Whether it is `OWNER/NAME`, and so can stand in an address.
+/// Whether `name` has the form `OWNER/NAME` and is safe to use in a URL path.
 pub(crate) fn is_name(name: &str) -> bool {
     let is_part = |part: &str| {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
@@ -219,7 +222,8 @@ pub(crate) fn is_name(name: &str) -> bool {
     name.split_once('/').is_some_and(|(owner, name)| is_part(owner) && is_part(name))
 }
 
-/// GitHub shows a private repository with a token that clones it. Jobs get what is left.
+/// Removes the clone token that GitHub includes with a private repository, because jobs can read
+/// this JSON.
 fn without_tokens(value: &mut Value) {
     if let Value::Object(members) = value {
         members.shift_remove("temp_clone_token");
@@ -227,7 +231,8 @@ fn without_tokens(value: &mut Value) {
     }
 }
 
-/// None unless the list has its end: what is missing would be taken for deleted.
+/// Parses an `ls-refs` response. Returns `None` if the response is truncated, because missing refs
+/// would be treated as deleted.
 fn refs_of(mut packets: &[u8]) -> Option<BTreeMap<String, String>> {
     let mut refs = BTreeMap::new();
     loop {

@@ -1,4 +1,7 @@
-//! A hook whose signature is good.
+//! Turns a forge's webhook into an event, after the web server has verified its signature.
+//!
+//! Webhooks can be lost, reordered or replayed. A push that does not follow from the known head is
+//! therefore confirmed with the forge, or left to the next poll.
 
 use std::time::Duration;
 
@@ -13,19 +16,21 @@ use super::poll::NO_COMMIT;
 use super::{Events, FOUND_FOR, Link};
 use crate::replica::ProposeError;
 
-/// How long the forge may take to confirm a push: Gitea waits five seconds for the answer to its hook.
+/// Timeout for confirming a push with the forge. Gitea waits only five seconds for a webhook's
+/// response.
 const CONFIRM_MAX: Duration = Duration::from_secs(3);
 
-/// For how long the hooks of a head are confirmed after they came out of order, and of how many heads.
+/// How long every webhook for a head is confirmed with the forge after one arrived out of order.
 const DOUBTED_FOR: Duration = Duration::from_secs(3_600);
 const DOUBTED_MAX: usize = 1_000;
 
 impl Events {
-    /// Answers what came of it. `id`: of the repository whose secret signed it.
+    /// Handles a webhook and returns a description of the outcome. `id` is the forge's ID of the
+    /// repository whose secret signed the webhook.
     ///
     /// # Errors
     ///
-    /// It is not known whether it was taken.
+    /// The webhook could not be processed, and may or may not have been recorded.
     pub(crate) async fn deliver(
         &self,
         (name, id): (&str, u64),
@@ -90,13 +95,14 @@ impl Events {
                 ));
             }
             if kind == "push" && !known.is_empty() && !before.is_empty() {
-                // A hook in between was lost: what that one changed is this one's.
+                // An intermediate webhook was lost. Extend this push to cover the changes of the
+                // lost push.
                 payload["before"] = known.into();
             }
         }
         let is_noted = state.repository(name).is_some_and(|it| it.is_known);
         if kind == "push" && is_noted && known.is_empty() && !before.is_empty() {
-            // So was the one that made the branch.
+            // The webhook that created the branch was lost, so treat this push as the creation.
             payload["before"] = NO_COMMIT.into();
         }
         let id =
@@ -111,7 +117,7 @@ impl Events {
             Ok(Some((number, false))) => Ok(format!("event {number}")),
             Ok(Some((number, true))) => Ok(format!("event {number} (already received)")),
             Ok(None) => Ok(Rejection::NoNews.to_string()),
-            // Forges switch hooks off that are refused.
+            // Respond with success anyway, because forges disable webhooks that keep failing.
             Err(error) if matches!(error.downcast_ref(), Some(ProposeError::Rejected(_))) => {
                 Ok(self.leave_to_poll(name, &error.to_string()))
             }
@@ -119,7 +125,8 @@ impl Events {
         }
     }
 
-    /// For a push that does not follow from what is known: it may be one of long ago that somebody kept.
+    /// Checks with the forge that the head currently points to the event's commit. A push that does
+    /// not follow from the known head could be a replay of an old webhook.
     async fn is_there(&self, link: &Link, NewEvent { moved, pull, .. }: &NewEvent) -> bool {
         let commit = async {
             let found = self.find(link, FOUND_FOR).await?;
@@ -136,8 +143,9 @@ impl Events {
             .is_ok_and(|it| it.is_ok_and(|it| it.as_ref() == Some(&moved.after)))
     }
 
-    /// Whether a hook of this head may still be under way that is older than what is known. `now`: one has just come
-    /// back from a commit that nobody had heard of.
+    /// Whether a webhook older than the known head may still be in flight. `now` is true if the
+    /// current webhook shows reordering: it reports the known commit, coming from an unknown
+    /// commit.
     fn doubts(&self, repository: &str, head: &str, now: bool) -> bool {
         let (mut all, key) = (self.memory.doubted.lock(), (repository.to_owned(), head.to_owned()));
         all.retain(|_, since| since.elapsed() < DOUBTED_FOR);
@@ -150,7 +158,8 @@ impl Events {
     fn leave_to_poll(&self, repository: &str, why: &str) -> String {
         let now = Instant::now();
         let soon = now + FOUND_FOR;
-        // One that is under way may have looked already.
+        // Schedule another poll even if one is in progress, because that poll may already have
+        // listed the refs.
         self.memory
             .polls
             .lock()

@@ -39,25 +39,27 @@ use super::{Events, FOUND_FOR, Link, event_of};
 use crate::intake::documents::unless_gone;
 use crate::intake::submission::Submission;
 
-/// Of its job, and the end of its request id.
+/// The key of the source fetch job, and the suffix of its run's request ID.
 pub(super) const KEY: &str = "import";
 
-/// What the run is to whoever reads its submission. Its job's spec is not planned from it.
+/// Placeholder workflow for the run's submission. The job's specification is built directly, not
+/// planned from this text.
 const PIPELINE: &str = "on: push\njobs: {import: {runs-on: self-hosted, steps: [run: ':']}}\n";
 
-/// Where a payload has the branch that its pull request is for.
+/// JSON pointer to a pull request's base branch in a payload.
 pub(super) const BASE: &str = "/pull_request/base/ref";
 
 const IMPORT_MS_MAX: u64 = 15 * 60_000;
 
-/// How often it is tried where the forge answers the leader, and an agent's git does not get through. The pause before each
-/// is a second times the square of its number.
+/// Maximum number of fetch attempts when the leader can reach the forge but the agent's Git cannot.
+/// The delay after attempt N is N² seconds.
 const IMPORTS_MAX: u32 = 6;
 
-/// For how long an event waits for its forge, or for room, milliseconds.
+/// How long an event waits for the forge or for queue space before it fails, in milliseconds.
 const WAIT_MS_MAX: u64 = 86_400_000;
 
-/// Whether the leader can do something for the event now, if it is the first of its ref.
+/// Whether the leader can advance the event now, provided that it is the oldest open event of its
+/// ref.
 pub(super) fn is_ready(state: &State, event: &Event) -> bool {
     match event.progress {
         Progress::Waits => true,
@@ -73,7 +75,7 @@ pub(super) fn is_ready(state: &State, event: &Event) -> bool {
     }
 }
 
-/// Whether the import has failed, and another one may not.
+/// Whether the source fetch failed in a way that another attempt could fix, and attempts remain.
 fn is_passing(state: &State, event: &Event, run: RunId) -> bool {
     let outcome = state.jobs_of(run).next().and_then(|job| job.outcome());
     let failed = outcome.filter(|it| it.conclusion == Conclusion::Failure);
@@ -81,13 +83,15 @@ fn is_passing(state: &State, event: &Event, run: RunId) -> bool {
 }
 
 impl Events {
-    /// Takes the event one step further.
+    /// Advances the event by one step: starts its source fetch, or starts its runs and ends the
+    /// event.
     pub(super) async fn advance(&self, key: EventKey) -> anyhow::Result<()> {
         let state = self.replica.view_after_barrier().await?;
         let Some(event) = state.event(key).filter(|it| is_ready(&state, it)) else { return Ok(()) };
         let after = if let Progress::Imports { run } = event.progress { Some(run) } else { None };
         let of = (key, &*event.definition);
-        // A move is told so, and without its payload nobody knows more.
+        // A retargeted pull request is recorded as `reopened`. This is the only evidence if the
+        // payload is lost.
         let mut is_moved = of.1.activity == "reopened";
         let stepped = async {
             let payload = match self.payload_of(key.0, event).await? {
@@ -101,7 +105,8 @@ impl Events {
             Ok(None) => return Ok(()),
             Ok(Some(end)) => end,
             Err(error) => {
-                // A token that was refused is given anew, and then all that waited goes on.
+                // Keep waiting on all errors except 404. Once a rejected token is replaced, the
+                // waiting events continue.
                 let is_gone = error.downcast_ref().and_then(ForgeError::status) == Some(404);
                 if !is_gone && now_ms().saturating_sub(event.since.as_ms()) < WAIT_MS_MAX {
                     return Err(error);
@@ -116,7 +121,7 @@ impl Events {
         Ok(())
     }
 
-    /// Or why it is not to be had again.
+    /// Reads the event's payload. The inner error means that the payload is permanently lost.
     pub(super) async fn payload_of(
         &self,
         project: ProjectId,
@@ -163,7 +168,7 @@ impl Events {
         Ok(self.base_of(project, tested).await?.as_deref() != Some(text(payload, BASE)))
     }
 
-    /// None: it is being imported.
+    /// Returns how the event ends, or `None` if a source fetch was started.
     async fn step(
         &self,
         state: &State,
@@ -182,7 +187,7 @@ impl Events {
             if let Some(end) = self.why_no_merge(&link, event, &payload).await? {
                 return Ok(Some(end));
             }
-            // It is late.
+            // The forge has not computed the merge commit yet, so fetch again if attempts remain.
             outcome = outcome.filter(|_| event.imports >= IMPORTS_MAX);
         }
         let Some(outcome) = outcome else {
@@ -203,7 +208,8 @@ impl Events {
         }
     }
 
-    /// None where the forge may still make it, which this question sets going.
+    /// Queries the forge for why a pull request has no merge commit. Returns `None` if the forge
+    /// may still create one; the query itself starts that computation.
     async fn why_no_merge(
         &self,
         link: &Link,
@@ -212,7 +218,8 @@ impl Events {
     ) -> anyhow::Result<Option<EventEnd>> {
         let (found, event) = (self.find(link, FOUND_FOR).await?, &row.definition);
         let pull = link.api.pull(&found, event.pull).await?;
-        // A status that says that it is about to start would turn green by an end that is no failure.
+        // If a pending status was already posted, fail the event. Any other ending would turn that
+        // status green.
         let note = |why: &str| match row.is_told {
             true => failure(why.to_owned()),
             false => EventEnd { notes: vec![why.to_owned()], ..EventEnd::default() },
@@ -237,10 +244,12 @@ impl Events {
         event: &NewEvent,
         (payload, is_moved): (&Value, bool),
     ) -> anyhow::Result<Option<EventEnd>> {
-        // Now: a name that was given up may be anybody's.
+        // Bypass the cache, because someone else may have taken the old name of a renamed
+        // repository.
         let found = self.find(link, Duration::ZERO).await?;
         if after.is_some() {
-            // While the forge's git is away or refuses the token, the event waits as it does for the API, and uses up no try.
+            // While the forge's Git server is down or rejects the token, the event waits without
+            // using up a fetch attempt.
             link.api.refs(&found).await.context("cannot fetch the commit")?;
         }
         let mut wanted = wanted(event, payload, &found);
@@ -251,18 +260,20 @@ impl Events {
                 && it.progress == Progress::Failed
         };
         if event.kind == "push" && self.replica.view().events_of(key.0).any(has_failed_before) {
-            // What that push changed was never tested.
+            // The previous push's changes were never tested, so path filters must not skip any
+            // workflow.
             wanted.changed = Changed::Unknown;
         }
         if is_moved && is_merge(event) {
             text(payload, "/pull_request/base/sha").clone_into(&mut wanted.moved_onto);
         }
         if event.commit.is_empty() {
-            // By its very name: asked for `refs/tags/v1`, git also takes a branch that is called so.
+            // Resolve the exact ref name here. Given `refs/tags/v1`, Git would also match a branch
+            // with that name.
             let Some(commit) = link.api.refs(&found).await?.remove(&event.git_ref) else {
                 return Ok(Some(failure(format!("{} has no ref `{}`", found.name, event.git_ref))));
             };
-            // Pushes that came after it run after it, so it must not have their commits.
+            // Later pushes run after this event, so this event must not include their commits.
             let state = self.replica.view();
             let mut later = state
                 .events_of(key.0)
@@ -313,10 +324,12 @@ impl Events {
             file: found.name.clone(),
             submission,
             dialect: DIALECT.to_owned(),
-            // Until it has run, the commit has no status and cancels no older run.
+            // Highest priority: until the fetch finishes, the commit has no status and cannot
+            // cancel older runs.
             priority: PRIORITY_MAX,
             concurrency: None,
-            // Also of a stranger's commit: no token of the forge goes to the agents for strangers.
+            // Use a regular agent even for an untrusted commit, so that the forge's token never
+            // reaches agents that run untrusted jobs.
             tenancy: Some(Tenancy::new(key.0, Trust::Own, false, KEY)),
         };
         let job = NewJob { labels: vec![IMPORT_LABEL.to_owned()], ..NewJob::alone(KEY, spec) };
@@ -334,7 +347,7 @@ fn failure(failure: String) -> EventEnd {
     EventEnd { failure, ..EventEnd::default() }
 }
 
-/// Whether what runs is a merge that the forge has to make.
+/// Whether the event's runs use a merge commit that the forge creates.
 fn is_merge(event: &NewEvent) -> bool {
     event.git_ref.starts_with("refs/pull/") && event.git_ref.ends_with("/merge")
 }
@@ -348,14 +361,17 @@ fn alike<'a>(
     state.events_of(key.0).filter(move |it| name(&it.1.definition) == name(event))
 }
 
-/// The files of the workflows that it has run.
+/// The workflow files of the runs that the event started.
 fn runs_of<'a>(state: &'a State, event: &'a Event) -> impl Iterator<Item = &'a String> {
     let runs = event.runs.iter().filter_map(|run| Some(&state.run(*run)?.definition));
     runs.filter(|run| event_of(run).is_some_and(|(_, is_import)| !is_import)).map(|run| &run.file)
 }
 
-/// After a move that could not be tested: a failure for each workflow that may have a status of the base before. Not all
-/// of these have a run that is kept, so those of the default branch count, too.
+/// Adds failing statuses after a retargeted pull request could not be tested, to replace statuses
+/// from the previous base.
+///
+/// The earlier runs may have been deleted, so this also covers the default branch's pull request
+/// workflows.
 fn take_back(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
     let mut later = alike(state, of).filter(|it| it.0 > of.0.1);
     if later.any(|it| runs_of(state, it.1).next().is_some()) {
@@ -367,7 +383,7 @@ fn take_back(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
         if listens.iter().any(|it| again.contains(&it.as_str())) {
             files.insert(file);
         } else if listens.iter().any(|it| it.starts_with("pull_request:")) {
-            // No move starts it again, so it would stay red.
+            // Retargeting never triggers this workflow, so a failing status would never be cleared.
             files.remove(file);
         }
     }
@@ -378,9 +394,10 @@ fn take_back(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
     end.checks.truncate(WORKFLOWS_MAX);
 }
 
-/// Of a new branch. Only GitHub's hooks list its own commits, the oldest first, and these alone say `distinct`.
+/// The first commit of a newly pushed branch. Only GitHub's webhooks list a new branch's own
+/// commits, oldest first. They are recognized by the `distinct` field.
 fn first_pushed(payload: &Value) -> Option<String> {
-    /// With so many, GitHub may have left some out.
+    /// GitHub may truncate a commit list of this length.
     const LISTED_MAX: usize = 2_048;
     let all = payload["commits"].as_array().filter(|all| all.len() < LISTED_MAX)?;
     let first =
@@ -388,12 +405,13 @@ fn first_pushed(payload: &Value) -> Option<String> {
     Some(text(first, "/id").to_owned()).filter(|it| is_commit(it))
 }
 
-/// A pull request as its forge tests it: GitHub the merge, the others the head.
+/// Describes what to fetch and how to find the changed files. A pull request is tested as its forge
+/// would: the merge commit on GitHub, and the head commit elsewhere.
 fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
     let NewEvent { git_ref, commit, .. } = event;
     let is_merge = is_merge(event);
     let before = Some(text(payload, "/before")).filter(|it| is_commit(it) && !is_none(it));
-    // Gitea's `base` has the merge by now.
+    // Prefer `merge_base`, because on Gitea `base` already includes the merge.
     let bases = ["/pull_request/merge_base", "/pull_request/base/sha"].map(|it| text(payload, it));
     let base = bases.into_iter().find(|it| is_commit(it) && it != commit);
     let head = text(payload, "/pull_request/head/sha");
@@ -408,7 +426,7 @@ fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
         }),
         ("push", _) if git_ref.starts_with("refs/tags/") => Changed::Unknown,
         ("push", Some(before)) => Changed::Since(before.to_owned()),
-        // It has come from where nobody had heard of it.
+        // The branch existed before, but the payload does not name its previous commit.
         ("push", None) if !event.moved.before.is_empty() => Changed::Unknown,
         ("push", None) if *git_ref != found.default_ref => {
             first = first_pushed(payload);

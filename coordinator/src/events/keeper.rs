@@ -1,4 +1,5 @@
-//! The leader's loop: it looks at the state for what is due, and has each thing done by one task at a time.
+//! The leader's controller for repository events. It scans the state for due work and runs each
+//! item in its own task, with backoff after failures. At most one task runs per item.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -16,25 +17,29 @@ use super::tell::Told;
 use super::{Events, import};
 use crate::leadership::Leadership;
 
-/// Least time between two looks at a state that changes, and most between two at one that has repositories.
+/// Minimum interval between scans while the state keeps changing. `SCAN_INTERVAL_MAX` applies if
+/// any repository is connected.
 const LOOK: Duration = Duration::from_millis(20);
 const LOOK_MAX: Duration = Duration::from_millis(500);
 
-/// Chores of one kind at once for one forge: one that hangs holds up no other.
+/// Maximum number of concurrent tasks of one kind per forge, so that a hanging forge does not delay
+/// others.
 const AT_ONCE_MAX: usize = 16;
 
-/// Before what failed is tried again: at first, at most, and at most where the forge says how long.
+/// Initial backoff after a failed task. It doubles up to `BACKOFF_MAX`. A delay that the forge
+/// requests is honoured up to `RETRY_AFTER_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const REST_MAX: Duration = Duration::from_secs(3_600);
 
-/// A new leader polls all within so long: hooks may have found nobody.
+/// A new leader polls every repository within this time, in milliseconds, because webhooks may have
+/// been lost while there was no leader.
 const FIRST_POLL_MS_MAX: u64 = 60_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chore {
     Event(EventKey),
-    /// Each of a repository.
+    /// This variant and the following variants hold a repository's name.
     Tell(String),
     Poll(String),
     Fire(String),
@@ -51,19 +56,20 @@ impl Chore {
     }
 }
 
-/// One term's.
+/// The controller's state during one term.
 struct Keeper<'a> {
     events: &'a Events,
     began_ms: u64,
-    /// Each with its repository and its forge.
+    /// The running tasks, each with its repository and forge.
     running: BTreeMap<Chore, (String, String)>,
     tasks: JoinSet<(Chore, anyhow::Result<()>)>,
-    /// Until when each rests, and its last pause.
+    /// For each delayed task: the earliest time of its next run, and its last backoff.
     resting: BTreeMap<Chore, (Instant, Duration)>,
 }
 
 impl Events {
-    /// Keeps them whenever this replica leads. It can be ended anywhere.
+    /// Processes events and notifications during each term in which this coordinator leads. Safe to
+    /// cancel at any point.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let leadership = Leadership::new(self.replica.clone());
         loop {
@@ -94,7 +100,8 @@ impl Events {
         loop {
             let state = self.replica.view();
             keeper.forget(&state);
-            // A drill must neither deploy nor speak to the forge in the name of the farm that is in use.
+            // A restored farm stays paused, so that a restore drill neither deploys nor contacts
+            // the forge as the live farm.
             let has_work = !state.is_held() && state.repositories().next().is_some();
             if has_work {
                 keeper.begin_due(&state);
@@ -122,7 +129,8 @@ impl Events {
 impl Keeper<'_> {
     fn begin_due(&mut self, state: &State) {
         let (now, memory) = (Instant::now(), &self.events.memory);
-        // An older commit must not cancel a newer one, nor deploy after it.
+        // Process the events of each ref in order. An older commit must not cancel a newer commit's
+        // run or deploy after it.
         let mut refs = BTreeSet::new();
         for (key, event) in state.open_events().filter(|(_, it)| it.progress != Progress::Asks) {
             let it = &event.definition;
@@ -204,7 +212,8 @@ impl Keeper<'_> {
             }
             (Ok(()), Chore::Tell(name)) => memory.told.lock().refusal(name),
             (Ok(()), Chore::Poll(name)) => {
-                // It is brought forward to its period, unless a hook has asked for another meanwhile.
+                // Move the next poll far out, unless a webhook has requested one in the meantime.
+                // `start_due_tasks` then caps the time at the poll interval.
                 let now = Instant::now();
                 if let Some(next) = memory.polls.lock().get_mut(name).filter(|next| **next <= now) {
                     *next = now + 24 * REST_MAX;
@@ -229,7 +238,7 @@ impl Keeper<'_> {
         }
     }
 
-    /// All that is remembered of what is no more.
+    /// Discards in-memory state for events, reports and repositories that no longer exist.
     fn forget(&mut self, state: &State) {
         let is_there = |chore: &Chore| match chore {
             Chore::Event(key) => state.event(*key).is_some_and(|it| it.is_open()),

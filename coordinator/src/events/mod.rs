@@ -1,14 +1,17 @@
-//! The farm as a CI server. Hook, poll, clock or person make an event; an agent imports its commit; the leader
-//! admits a run for each workflow that listens, and tells the forge how they stand.
+//! Starts runs for repository events and reports their results to the forge.
 //!
-//! | | |
+//! A webhook, poll, schedule or user creates an event. An agent then fetches the event's commit,
+//! and the leader admits a run for each workflow that the event triggers.
+//!
+//! | Stage | Modules |
 //! | --- | --- |
-//! | what comes in | `hook`, `poll` with `releases` and `tags`, `clock`, `person`; `payload` reads what forges say |
-//! | from an event to its runs | `import`, then `start` |
-//! | what goes out | `tell` to forges, `notify` with `template` to webhooks |
-//! | who does these when | `keeper` |
+//! | Creating events | `webhook`, `poll`, `schedule`, `user_requests`, `payload` |
+//! | Starting runs | `import`, then `start_runs` |
+//! | Reporting results | `commit_status`, `notify` |
+//! | Driving all stages | `controller` |
 //!
-//! Each step is derived from the state and can be repeated: a new leader goes on wherever the last one stopped.
+//! Every step is derived from the state and is safe to repeat, so a new leader continues where the
+//! previous leader stopped.
 
 mod check;
 mod clock;
@@ -46,10 +49,11 @@ use forge::{Api, Found, Secrets};
 use keeper::Chore;
 pub(crate) use start::Field;
 
-/// For how long what a forge showed of a repository is good enough, where nothing is fetched by its name.
+/// How long cached repository details stay valid for uses that do not fetch code by the
+/// repository's name.
 const FOUND_FOR: Duration = Duration::from_secs(60);
 
-/// What all of it works with. Clones share it.
+/// Shared context for all event processing. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Events {
     pub(crate) replica: Replica,
@@ -57,34 +61,34 @@ pub(crate) struct Events {
     pub(crate) prices: Arc<Prices>,
     pub(crate) lines: Lines,
     pub(crate) sessions: Arc<crate::sessions::Sessions>,
-    /// Where browsers and forges reach the farm.
+    /// The URL at which browsers and forges reach the farm.
     pub(crate) http_url: Option<String>,
-    /// For how long a status may still arrive of which nobody heard.
+    /// How long a status request that got no response may still reach the forge.
     pub(crate) status_in_doubt: Duration,
-    /// Those that anybody who manages a project may send webhooks to.
+    /// The hosts to which project managers may send notification webhooks.
     pub(crate) notify_hosts: Vec<String>,
-    /// Agents come when jobs want them.
+    /// Whether pools start agents on demand.
     pub(crate) has_pools: bool,
     pub(crate) memory: Arc<Memory>,
 }
 
-/// The leader's own.
+/// Event processing state that lives only in the leader's memory and is cleared when its term ends.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
-    /// By repository.
+    /// Cached repository details and when they were fetched, by repository name.
     found: Mutex<BTreeMap<String, (Arc<Found>, Instant)>>,
-    /// Why each failed last, with its repository.
+    /// The repository and last error of each failing task.
     problems: Mutex<BTreeMap<Chore, (String, String)>>,
-    /// Since when the hooks of a repository's head may be out of order.
+    /// For each repository and head, when its webhooks were last seen to arrive out of order.
     doubted: Mutex<BTreeMap<(String, String), Instant>>,
-    /// When each repository is polled next.
+    /// The time of each repository's next poll.
     polls: Mutex<BTreeMap<String, Instant>>,
     told: Mutex<tell::Told>,
-    /// Why the deliveries of each webhook wait.
+    /// The last delivery error of each notification webhook that has pending deliveries.
     undelivered: Mutex<BTreeMap<(steading_model::ProjectId, String), String>>,
 }
 
-/// A repository, and the way to it.
+/// A connected repository, with the API client for its forge.
 struct Link {
     name: String,
     row: Arc<NewRepository>,
@@ -93,31 +97,31 @@ struct Link {
 }
 
 impl Events {
-    /// What keeps failing for a repository, a line each.
+    /// The repository's current problems, one line each.
     pub(crate) fn problems(&self, repository: &str) -> Vec<String> {
         let problems = self.memory.problems.lock();
         let its = problems.values().filter(|(of, _)| of == repository).map(|(_, why)| why.clone());
         Vec::from_iter(BTreeSet::from_iter(its))
     }
 
-    /// Why an event that has not ended does not get on.
+    /// The error that is blocking an unfinished event, if any.
     pub(crate) fn problem_of(&self, event: steading_core::EventKey) -> Option<String> {
         self.memory.problems.lock().get(&Chore::Event(event)).map(|(_, why)| why.clone())
     }
 
-    /// Sets the figure for monitors; zero where another one leads.
+    /// Updates the metric of repositories with problems. A follower reports zero.
     pub(crate) fn observe(&self) {
         let problems = self.memory.problems.lock();
         let troubled: BTreeSet<&String> = problems.values().map(|(of, _)| of).collect();
         metrics::gauge!("steading_repositories_troubled").set(troubled.len() as f64);
     }
 
-    /// None where they were sealed with a key that is lost.
+    /// Decrypts a repository's secrets. Returns `None` if the encryption key has been lost.
     pub(crate) fn secrets(&self, state: &State, row: &NewRepository) -> Option<Secrets> {
         self.documents.sealer().open_for_forge(&state.account(&row.forge)?.url, &row.sealed).ok()
     }
 
-    /// `token`: in place of the forge's, unless it is empty.
+    /// Creates an API client for `forge`. A non-empty `token` overrides the forge's stored token.
     pub(crate) fn api(&self, state: &State, forge: &str, token: String) -> anyhow::Result<Api> {
         let account = state.account(forge).ok_or(Rejection::ForgeUnknown)?;
         let token = match token.is_empty() {
@@ -146,7 +150,8 @@ impl Events {
         Ok(Link { name: name.to_owned(), row, api, bot })
     }
 
-    /// The repository by its number, under whatever name it has now. `age`: of an answer that will do.
+    /// Looks up the repository by its ID, so that it is found after a rename. A cached result
+    /// younger than `max_age` is reused.
     async fn find(&self, link: &Link, age: Duration) -> anyhow::Result<Arc<Found>> {
         let known = self.memory.found.lock().get(&link.name).cloned();
         if let Some((found, _)) =
@@ -163,7 +168,8 @@ impl Events {
         Ok(found)
     }
 
-    /// Its number, and whether it was there before; none where it is no news.
+    /// Stores the payload and proposes the event. Returns the event's number and whether it is a
+    /// duplicate request, or `None` if the event changes nothing.
     async fn add(
         &self,
         link: &Link,
@@ -187,15 +193,16 @@ impl Events {
     }
 }
 
-/// The number of the event that started the run, and whether the run is its import.
+/// Returns the number of the event that started the run, and whether the run is the event's source
+/// fetch.
 pub(crate) fn event_of(run: &NewRun) -> Option<(u64, bool)> {
     let id = (run.request.principal == Principal::event()).then_some(run.request.id.as_str())?;
     let (number, what) = id.strip_prefix("event-")?.split_once('-')?;
     Some((number.parse().ok()?, what == import::KEY))
 }
 
-/// Whether what became of the run counts as news of its ref. Where a forge tells of the project's refs, somebody's try
-/// from a checkout of `main` does not.
+/// Whether the run's result counts as the status of its ref. In a project with a connected
+/// repository, an unverified run from a user's checkout of `main` does not count.
 pub(crate) fn speaks_for_its_ref(state: &State, run: &steading_core::Run) -> bool {
     let (it, is_own) = (&run.definition, |it: &steading_core::Tenancy| {
         state.repositories_of(it.project).next().is_none()

@@ -1,8 +1,14 @@
-//! Webhooks out, signed as Standard Webhooks 1.0.0 says. What is owed stands in the state: see `core::webhooks`.
+//! Sends notification webhooks, signed according to Standard Webhooks 1.0.0. Pending deliveries are
+//! stored in the replicated state.
 //!
-//! *Lost answer, new leader*: it is sent again under the same `webhook-id`. *Order*: those of one webhook go one after
-//! the other. *A receiver that hangs* holds up its own alone. *Hostile*: who is no admin names only hosts that the
-//! operator lists, no redirection is followed, and of an answer only the status is kept.
+//! # Design
+//!
+//! - After a lost response or a change of leader, a delivery is repeated with the same
+//!   `webhook-id`.
+//! - Each webhook's deliveries are sent one at a time, in order. A receiver that hangs delays only
+//!   its own deliveries.
+//! - To limit request forgery, users other than admins can target only the hosts in `notify_hosts`.
+//!   Redirects are not followed, and only the status code of a response is stored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,22 +34,23 @@ use crate::intake::documents::{Facts, ProjectDocuments, unless_gone};
 use crate::lines::first_failed;
 use crate::promotion::{record_json, rfc_3339};
 
-/// What a webhook can ask for: ends of runs, and topics of the audit trail.
+/// The topics that a webhook can subscribe to: run results and audit trail events.
 const ENDS: [&str; 7] =
     ["failure", "recovery", "success", "cancelled", "approval", "rollout", "alarm"];
-/// Between two looks, and before what failed is tried again: at first and at most.
+/// Minimum interval between scans for pending deliveries.
 const LOOK: Duration = Duration::from_millis(200);
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// After so long a delivery is given up, milliseconds.
+/// How long a delivery is retried before it is abandoned, in milliseconds.
 const OWED_MS_MAX: u64 = 86_400_000;
-/// The number of webhooks that are served at once, and of deliveries in one round.
+/// Maximum number of webhooks served concurrently. `ROUND_MAX` limits the deliveries examined in
+/// one round.
 const AT_ONCE_MAX: usize = 64;
 const ROUND_MAX: usize = 100;
 
 type Key = (ProjectId, String);
 
-/// What a webhook's row has sealed.
+/// The settings stored encrypted in a notification webhook's row.
 #[derive(Serialize, Deserialize)]
 struct Target {
     url: String,
@@ -52,7 +59,8 @@ struct Target {
 }
 
 impl Events {
-    /// Answers its secret. `url`: none removes it.
+    /// Creates or updates a notification webhook and returns its signing secret. A `url` of `None`
+    /// removes the webhook.
     pub(crate) async fn set_webhook(
         &self,
         project: &Project,
@@ -135,9 +143,10 @@ impl Events {
         v1::Webhooks { webhooks: webhooks.collect() }
     }
 
-    /// For one term.
+    /// Sends pending deliveries until the future is dropped at the end of the term.
     pub(super) async fn notify(&self) {
-        // Until when each rests, and its last pause; none while it is served.
+        // `busy` holds each webhook's next try and last backoff, or `None` while a round is in
+        // progress.
         let (mut rounds, mut busy) =
             (FuturesUnordered::new(), BTreeMap::<Key, Option<(Instant, Duration)>>::new());
         let mut changes = self.replica.changes();
@@ -184,7 +193,8 @@ impl Events {
         }
     }
 
-    /// Sends the first delivery that is of interest.
+    /// Sends the webhook's oldest pending delivery that passes its filters, and marks the skipped
+    /// deliveries as done.
     async fn round(&self, key: &Key) -> anyhow::Result<()> {
         let state = self.replica.view_after_barrier().await?;
         let Some((_, webhook)) = state.webhooks_of(key.0).find(|it| it.0 == key.1) else {
@@ -238,7 +248,7 @@ impl Events {
         result
     }
 
-    /// An error: it is worth another try.
+    /// Sends one request. An error means that the delivery should be retried.
     async fn post(&self, webhook: &Webhook, id: &str, message: &Value) -> anyhow::Result<Fate> {
         let Target { url, secret, body } = self.target(webhook)?;
         let (body, now) = (
@@ -255,7 +265,7 @@ impl Events {
             .header("webhook-id", id)
             .header("webhook-timestamp", now)
             .header("webhook-signature", format!("v1,{}", BASE64_STANDARD.encode(signature)));
-        // Other errors name the address, which may be a secret.
+        // Hide the text of other errors, which contains the URL. The URL may be a secret.
         let status = match send(call.body(body)).await {
             Err(error @ steading_proto::forge::ForgeError::Away(_)) => return Err(error.into()),
             other => other.ok().context("cannot read the webhook's response")?.status,
@@ -376,7 +386,7 @@ fn is_recovery(
     let failed_before_retry = delivery.retries > 0
         && attempts.any(|(_, it)| it.class.is_some_and(|class| class != FailureClass::Cancelled));
     match first_of_ref(&others)? {
-        // The failure of a newer run still stands.
+        // If the newest failure belongs to a later run, the ref is still failing.
         Some((newest, true)) => Ok(newest < run.id),
         Some(_) if !failed_before_retry => {
             others.sort_by_key(|it| std::cmp::Reverse(it.finished));
@@ -386,12 +396,13 @@ fn is_recovery(
     }
 }
 
-/// Returns empty facts if the run's submission is gone. Blocks.
+/// Loads the run's submission summary, which is empty if the submission is gone. Blocks.
 fn facts_of(documents: &ProjectDocuments, run: &Run) -> anyhow::Result<std::sync::Arc<Facts>> {
     Ok(unless_gone(documents.facts(&run.definition.submission))?.unwrap_or_default())
 }
 
-/// The link opens the page, and approves nothing.
+/// The default request body for an audit record. Its link only opens the web UI and approves
+/// nothing.
 fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
     let (mut data, project) =
         (record_json(number, record), record.project.as_ref().map(|it| it.0.as_str()));

@@ -1,4 +1,5 @@
-//! What a forge's payload comes to. The header that names its kind is not signed, so the body has to fit it.
+//! Interprets a forge's webhook payload as an event. The header that names the event type is not
+//! signed, so the signed body is checked against that type.
 
 use serde_json::Value;
 use steading_core::{Cause, LEVEL_FOURTEENTH, Move, NewEvent, State};
@@ -8,13 +9,14 @@ use steading_pipeline::event::PULL_REQUEST_DEFAULT;
 
 use crate::intake::trust::{DEPENDABOT, EVENTS_OF_STRANGERS, is_of_no_branch};
 
-/// For so long a hook's body is remembered, milliseconds: one that says that it is older starts nothing.
+/// Maximum age of a webhook, in milliseconds. Duplicates can be detected only for this long, so
+/// older webhooks are ignored.
 const AGE_MAX_MS: u64 = steading_model::limits::REQUEST_ID_TTL_MS;
 
-/// How the title of a draft begins on Gitea and Forgejo, unless they are set up otherwise.
+/// The default title prefixes that mark a draft pull request on Gitea and Forgejo.
 const DRAFT_PREFIXES: [&str; 2] = ["WIP:", "[WIP]"];
 
-/// Longest title, and longest name of an actor or activity, bytes.
+/// Maximum length of a title, in bytes. `WORD_BYTES_MAX` limits actor and activity names.
 const TITLE_BYTES_MAX: usize = 200;
 const WORD_BYTES_MAX: usize = 60;
 
@@ -26,20 +28,21 @@ pub(super) const QUEUED: &str = "merge_group/";
 pub(super) const RELEASE_ACTIVITIES: [&str; 4] =
     ["created", "prereleased", "released", "published"];
 
-/// The value of a [`release_head`].
+/// The value stored in a [`release_head`] once the activity has been seen.
 pub(super) const SEEN: &str = "seen";
 
 #[derive(Debug)]
 pub(super) enum News {
-    /// Its payload is still to be stored.
+    /// A new event. The caller must still store its payload.
     Event(Box<NewEvent>),
-    /// A head has gone, and nothing runs for that.
+    /// A ref was deleted or a pull request was closed, and no workflow runs.
     Gone(Move),
-    /// No workflow has this activity as a trigger. The move records that the farm has seen it.
+    /// No workflow is triggered by this activity. `moved` is the head update that records it as
+    /// seen.
     Unwanted { moved: Move, why: String },
 }
 
-/// Where a payload is from.
+/// The repository and circumstances in which a payload was received.
 pub(super) struct Of<'a> {
     pub(super) state: &'a State,
     pub(super) repository: &'a str,
@@ -50,11 +53,12 @@ pub(super) struct Of<'a> {
 }
 
 impl Of<'_> {
-    /// Gitea's words for activities become GitHub's, in the payload too.
+    /// Interprets `payload`. Gitea's activity names are converted to GitHub's, also in the payload
+    /// itself.
     ///
     /// # Errors
     ///
-    /// Why nothing comes of it.
+    /// The reason why the payload is ignored.
     pub(super) fn read(&self, kind: &str, payload: &mut Value) -> Result<News, String> {
         if payload["repository"]["id"] != self.id {
             return Err("the payload is for a different repository than the project's".to_owned());
@@ -63,7 +67,8 @@ impl Of<'_> {
         let old_title = text(payload, "/changes/title/from").to_uppercase();
         let was_draft = DRAFT_PREFIXES.iter().any(|it| old_title.starts_with(it));
         let is_gitea = self.forge != Forge::GitHub;
-        // Gitea takes the name from a pull request whose branch is deleted. One that never had a branch has no label.
+        // Gitea clears the branch name of a pull request whose branch is deleted, so restore it
+        // from the label. A pull request that never had a branch has no label.
         let label = text(payload, "/pull_request/head/label").to_owned();
         if self.forge == Forge::Gitea
             && payload["action"] == "closed"
@@ -73,7 +78,8 @@ impl Of<'_> {
             payload["pull_request"]["head"]["ref"] = label.into();
         }
         let activity = match text(payload, "/action") {
-            // Into another branch: what its checks said is of the one before.
+            // Treat a change of base branch as `reopened`, because the existing statuses apply to
+            // the previous base.
             "edited" if tells_of_move(payload) => "reopened",
             "edited"
                 if is_gitea
@@ -150,14 +156,16 @@ impl Of<'_> {
                     "no workflow on the default branch is triggered by the `{}` activity of `{kind}`",
                     event.activity
                 );
-                // An edit that starts no run must not stand in for `published`.
+                // Do not record an edit that starts no run, or a later `published` activity would
+                // be rejected as a duplicate.
                 let moved = if event.activity == "edited" { Move::default() } else { event.moved };
                 Ok(News::Unwanted { moved, why })
             }
         }
     }
 
-    /// What brings a commit is always looked at; all else only where the default branch says so.
+    /// Whether to process the event. An event that brings a new commit always is. Other activities
+    /// require a matching trigger on the default branch.
     fn is_wanted(&self, NewEvent { kind, activity, .. }: &NewEvent, payload: &Value) -> bool {
         let named = format!("{kind}:{activity}");
         let mut listens = self.state.workflows(self.repository).flat_map(|it| &it.listens);
@@ -178,7 +186,7 @@ impl Of<'_> {
         let [before, after] =
             ["/before", "/after"].map(|at| Some(text(payload, at)).filter(|it| is_commit(it)));
         let [before, after] = [before?, after?].map(|it| if is_none(it) { "" } else { it });
-        // Of an annotated tag these are the tag's own objects.
+        // For an annotated tag, `before` and `after` name tag objects, so look up the commits.
         let (before, after) = match git_ref.starts_with("refs/tags/") {
             true => {
                 let commit = Some(text(payload, "/head_commit/id"))
@@ -194,7 +202,7 @@ impl Of<'_> {
         if after.is_empty() {
             return Some(News::Gone(moved));
         }
-        // A poll does not hear who pushed.
+        // A poll cannot see who pushed, so Dependabot is also recognized by its branch prefix.
         let foreign = event.actor == DEPENDABOT
             || git_ref.starts_with("refs/heads/dependabot/") && event.actor.is_empty();
         let (git_ref, commit, title) =
@@ -203,7 +211,8 @@ impl Of<'_> {
     }
 
     fn pull_request(&self, event: NewEvent, payload: &Value) -> Option<News> {
-        // Reviews and their comments come with their pull request, too.
+        // Payloads of reviews and review comments also contain a pull request, and must be rejected
+        // here.
         let is_other = ["review", "comment", "thread"].iter().any(|it| payload[it].is_object());
         let pull = payload["number"].as_u64().filter(|number| *number > 0 && !is_other)?;
         let it = &payload["pull_request"];
@@ -253,7 +262,8 @@ impl Of<'_> {
         Some(News::Event(Box::new(NewEvent { git_ref, moved, title, ..event })))
     }
 
-    /// The move with which an event records a release's activity, or is rejected as a duplicate.
+    /// The head update that records a release's activity. The state machine uses it to reject
+    /// duplicate events.
     fn release_move(&self, release: &Value, activity: &str) -> Move {
         // Gitea reports a draft that is published for an existing tag as `edited`.
         let is_edit = self.forge != Forge::GitHub && activity == "edited";
@@ -264,7 +274,8 @@ impl Of<'_> {
         }
         let head = release_head(release, recorded);
         let known = self.state.head(self.repository, &head);
-        // A release can be published again, so only a webhook that a poll anticipated is a duplicate.
+        // A release can be published again, so a webhook is a duplicate only if a poll has already
+        // reported the activity.
         let was_polled = || {
             let project = self.state.repository(self.repository).map(|it| it.definition.project.id);
             project.into_iter().flat_map(|it| self.state.events_of(it)).any(|(_, it)| {
@@ -297,23 +308,25 @@ pub(super) fn release_head(release: &Value, activity: &str) -> String {
     format!("release/{}/{activity}", release["id"].as_u64().unwrap_or_default())
 }
 
-/// Whether an open pull request has got another base, in GitHub's words or in Gitea's.
+/// Whether the payload reports a new base branch for an open pull request, in GitHub's or Gitea's
+/// format.
 pub(super) fn tells_of_move(payload: &Value) -> bool {
     ["base", "ref"].iter().any(|it| payload["changes"][it].is_object())
         && payload["pull_request"]["state"] == "open"
 }
 
-/// The commit of a pull request. Gitea says zeros while it cannot read that.
+/// The head commit of a pull request. Gitea reports all zeros while it cannot read the commit,
+/// which gives `None`.
 pub(super) fn head_of(pull: &Value) -> Option<&str> {
     Some(text(pull, "/head/sha")).filter(|it| is_commit(it) && !is_none(it))
 }
 
-/// Whether the forge has called it `edited`, whatever it is called here.
+/// Whether the forge's original activity was `edited`, before `parse` renamed it.
 pub(super) fn is_edit(payload: &Value) -> bool {
     payload["changes"].is_object()
 }
 
-/// One that says nothing else.
+/// An event with all other fields empty.
 pub(super) fn new_event(repository: &str, cause: Cause, kind: &str) -> NewEvent {
     NewEvent {
         repository: repository.to_owned(),
@@ -332,12 +345,13 @@ pub(super) fn new_event(repository: &str, cause: Cause, kind: &str) -> NewEvent 
     }
 }
 
-/// Empty where there is none.
+/// The string at a JSON pointer, or an empty string if there is none.
 pub(super) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// A branch or a tag, as git takes them (git-check-ref-format(1)): so no refspec either.
+/// Whether `name` is a valid full branch or tag name (git-check-ref-format(1)). This also rules out
+/// refspecs.
 pub(super) fn is_ref(name: &str) -> bool {
     let short = name.strip_prefix("refs/heads/").or_else(|| name.strip_prefix("refs/tags/"));
     let is_odd = |c: char| c.is_control() || " ~^:?*[\\".contains(c);
@@ -348,12 +362,12 @@ pub(super) fn is_ref(name: &str) -> bool {
         && short.is_some_and(|it| it.split('/').all(is_part))
 }
 
-/// As forges spell one: in lower case.
+/// Whether `text` is a commit ID in lower case, as forges send them.
 pub(super) fn is_commit(text: &str) -> bool {
     steading_model::is_commit(text) && !text.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
-/// Forges spell a commit that is none by zeros.
+/// Whether `commit` is the all-zero ID, which forges use for a missing commit.
 pub(super) fn is_none(commit: &str) -> bool {
     commit.bytes().all(|byte| byte == b'0')
 }
@@ -362,7 +376,7 @@ pub(super) fn title(text: &str) -> String {
     head(text.lines().next().unwrap_or_default(), TITLE_BYTES_MAX).to_owned()
 }
 
-/// GitHub has seconds in some places, and RFC 3339 in others.
+/// Converts Unix seconds or an RFC 3339 timestamp to Unix milliseconds. GitHub uses both formats.
 pub(super) fn time_ms(value: &Value) -> Option<u64> {
     let parsed =
         || chrono::DateTime::parse_from_rfc3339(value.as_str()?).ok()?.timestamp().try_into().ok();

@@ -20,21 +20,25 @@ use super::forge::is_name;
 use super::payload::{is_ref, new_event, title};
 use super::{Events, FOUND_FOR};
 
-/// Between two polls, milliseconds: behind a hook, without one, and as it may be said.
+/// Default poll interval for a repository with a webhook, in milliseconds. The next constants are
+/// the default without a webhook and the allowed range.
 const POLL_BEHIND_HOOK_MS: u64 = 600_000;
 const POLL_ALONE_MS: u64 = 60_000;
 const POLL_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 
-/// All inputs of a run by hand, bytes: GitHub's limit.
+/// Maximum total size of the inputs of a manual run, in bytes. GitHub has the same limit.
 const INPUTS_BYTES_MAX: usize = 65_535;
 
 impl Events {
-    /// Where a project's hooks go.
+    /// The URL to which forges send the project's webhooks.
     pub(super) fn hook_url(&self, project: &Project) -> Option<String> {
         self.http_url.as_ref().map(|url| format!("{url}/hooks/{}", project.name))
     }
 
-    /// Each step can be repeated. The hook is made last: it finds its secret here, and the heads as they were.
+    /// Connects a repository to the project. Every step is safe to repeat.
+    ///
+    /// The webhook is created last, so that its secret and the repository's heads are stored before
+    /// the first delivery arrives.
     pub(crate) async fn connect(
         &self,
         project: &Project,
@@ -49,7 +53,8 @@ impl Events {
         let mut secrets = known.and_then(|known| self.secrets(&state, known)).unwrap_or_default();
         secrets.token = token.unwrap_or(secrets.token).trim().to_owned();
         let api = self.api(&state, &forge, secrets.token.clone())?;
-        // By its number: it may have been renamed, and its name be anybody's.
+        // Look up a known repository by ID. It may have been renamed, and someone else may own the
+        // old name.
         let mut found = api
             .repository(
                 &known.map_or(format!("repos/{name}"), |it| format!("repositories/{}", it.id)),
@@ -70,7 +75,8 @@ impl Events {
                  works under that name: use that name, or see ops/runbooks/checks.md"
             );
         }
-        // What the first poll asks. Where that failed, the repository would be there without its hook.
+        // Try the first poll's requests now. A later failure would leave the repository connected
+        // without its webhook.
         api.refs(&found).await.context("the repository was not added: cannot list its branches")?;
         api.pulls(&found)
             .await
@@ -79,7 +85,7 @@ impl Events {
             secrets.hook = hex::encode(steading_base::random_bytes::<32>()?);
         }
         let sealed = self.documents.sealer().seal_for_forge(&api.url, &secrets)?;
-        // What was said before stays.
+        // Keep a poll interval that the user set earlier.
         let said = known
             .map(|it| it.poll_ms)
             .filter(|ms| ![POLL_BEHIND_HOOK_MS, POLL_ALONE_MS].contains(ms));
@@ -93,7 +99,8 @@ impl Events {
             (poll_ms, Proposal::SetRepository { name: name.clone(), repository })
         };
         self.replica.propose(set(false).1).await?;
-        // Whoever may push could make the other one of the two that a new project trusts.
+        // A new project trusts both `main` and `master`. Anyone with push access could create
+        // whichever of the two is unused.
         if project.trusts_as_at_first() {
             let mut trusted: Vec<String> = vec![found.default_ref.clone()];
             trusted.extend(
@@ -121,7 +128,8 @@ impl Events {
         if !hook_url.is_empty()
             && let Err(error) = api.set_hook(&found, &hook_url, &secrets.hook).await
         {
-            // Nobody is to make by hand what the next try will.
+            // Reveal the secret for manual setup only after a permanent error. After a transient
+            // error, a retry creates the webhook.
             let secret = if error.is_passing() { String::new() } else { secrets.hook };
             (answer.hook_problem, answer.hook_secret) = (error.to_string(), secret);
         }
@@ -134,7 +142,7 @@ impl Events {
         Ok(v1::AddRepositoryResponse { poll_ms, hook_url, ..answer })
     }
 
-    /// Answers the number of its event.
+    /// Creates a `workflow_dispatch` event and returns its number.
     pub(crate) async fn dispatch(
         &self,
         project: &Project,
@@ -178,7 +186,7 @@ impl Events {
             }
             _ => branch,
         };
-        // A pull request's would be a stranger's code with the project's secrets.
+        // A pull request's ref would run untrusted code with the project's secrets.
         ensure!(is_ref(&git_ref), "`{asked}` is not a branch or tag");
         let body = steading_cas::hash::digest_of(DigestFunction::Blake3, said.as_bytes());
         let (actor, id) = (by.to_string(), request_id.parse()?);

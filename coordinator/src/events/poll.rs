@@ -20,7 +20,7 @@ use super::{Events, Link};
 /// How long a poll waits for a webhook that may be in flight, because a webhook has more details.
 const HOOK_MAX: Duration = Duration::from_secs(10);
 
-/// How forges spell a commit that is none.
+/// The all-zero commit ID, which forges use for a missing commit.
 pub(super) const NO_COMMIT: &str = "0000000000000000000000000000000000000000";
 
 impl Events {
@@ -51,7 +51,8 @@ impl Events {
     /// webhook has reported in the meantime.
     async fn look(&self, link: &Link, seen: Option<Vec<String>>) -> anyhow::Result<Vec<String>> {
         let name = link.name.as_str();
-        // Before the forge is asked: what a hook tells meanwhile is newer.
+        // Take the snapshot before querying the forge, so that a webhook arriving in between takes
+        // precedence.
         let state = self.replica.view();
         let is_known = state.repository(name).is_some_and(|it| it.is_known);
         let found = self.find(link, Duration::ZERO).await?;
@@ -168,7 +169,8 @@ impl Events {
         })
     }
 
-    /// Has its workflows listed, and runs none.
+    /// Creates an event that refreshes the list of the default branch's workflows and starts no
+    /// runs.
     pub(super) async fn read_default_branch(
         &self,
         link: &Link,
@@ -251,7 +253,7 @@ impl Events {
     }
 }
 
-/// Gives webhooks that are in flight the time to arrive.
+/// Waits for webhooks that may be in flight.
 pub(super) async fn wait_for_hooks(link: &Link) {
     tokio::time::sleep(HOOK_MAX.min(Duration::from_millis(link.row.poll_ms / 2))).await;
 }
@@ -264,7 +266,8 @@ fn queue_entry(git_ref: &str) -> Option<(&str, &str)> {
     Some((base, entry.split_once('-')?.1)).filter(|it| is_commit(it.1))
 }
 
-/// Whether the workflows that are listed may be of a branch that is no longer the default, and nothing has been done about it.
+/// Whether the default branch has changed since the workflows were last listed, with no event yet
+/// to list them again.
 fn has_other_default(state: &State, link: &Link, found: &Found) -> bool {
     let listed = state.repository(&link.name).map_or(0, |it| it.listed);
     let mut since = state.events_of(link.row.project.id).filter(|it| it.0 >= listed);

@@ -1,4 +1,5 @@
-//! From an imported commit to runs: one for each workflow that listens.
+//! Starts an event's runs once its commit has been fetched: one run for each workflow whose
+//! triggers match.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -27,7 +28,7 @@ use crate::intake::admission::{Sources, admit, answered};
 use crate::intake::submission::{Received, Server, Submission};
 use crate::intake::trust;
 
-/// In the message of a commit for which nothing is to run, as on GitHub.
+/// Markers in a commit message that skip all workflows, as on GitHub.
 const SKIPS: [&str; 7] = [
     "[skip ci]",
     "[ci skip]",
@@ -38,7 +39,7 @@ const SKIPS: [&str; 7] = [
     "\nskip-checks:true",
 ];
 
-/// The events that start runs here.
+/// The supported workflow triggers.
 const KINDS: [&str; 7] = [
     "push",
     "pull_request",
@@ -49,17 +50,18 @@ const KINDS: [&str; 7] = [
     "workflow_call",
 ];
 
-/// What is listed of all workflows, encoded, and what is told of one, bytes: they are one proposal.
+/// Maximum encoded size of a repository's workflow list, in bytes, which must fit in one proposal.
+/// `NOTE_BYTES_MAX` limits each message about a workflow.
 const LISTED_BYTES_MAX: usize = 256 << 10;
 const NOTE_BYTES_MAX: usize = 300;
 
-/// For how long runs that were started wait for the event's other ones, milliseconds.
+/// How long a partially started event keeps retrying its remaining workflows, in milliseconds.
 const PATIENCE_MS: u64 = 5 * 60_000;
 
-/// Most schedules of a workflow, and most kinds of agents that are listed of one.
+/// Maximum number of schedules, and of `runs-on` label sets, stored for a workflow.
 const LISTED_MAX: usize = 20;
 
-/// An input of `workflow_dispatch`, as a form has it.
+/// A `workflow_dispatch` input, as shown in the web UI's form.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Field {
     pub(crate) name: String,
@@ -69,27 +71,27 @@ pub(crate) struct Field {
     pub(crate) options: Vec<String>,
 }
 
-/// A workflow's file.
+/// A workflow file from the event's commit.
 struct File {
     path: String,
-    /// With what it calls; or what is wrong with it.
+    /// The parsed workflow and the reusable workflows that it calls, or the parse error.
     read: Result<(Pipeline, Called), String>,
 }
 
-/// All that the runs of an event have in common.
+/// The data shared by all runs of one event.
 struct Start<'a> {
     link: &'a Link,
     found: &'a Found,
     number: u64,
     event: &'a NewEvent,
     payload: Value,
-    /// Its pull request has another base than the one that it was tested with.
+    /// Whether the pull request's base branch has changed since its commit was last tested.
     is_moved: bool,
     imported: &'a Imported,
 }
 
 impl Events {
-    /// Admits the runs, or finds those that an earlier leader admitted.
+    /// Admits the event's runs. Runs that an earlier leader already admitted are reused.
     pub(super) async fn start(
         &self,
         link: &Link,
@@ -131,12 +133,14 @@ impl Events {
         let is_young = state
             .event(key)
             .is_some_and(|it| now_ms().saturating_sub(it.since.as_ms()) < PATIENCE_MS);
-        // A status is the commit's, and another pull request may need this workflow.
+        // Statuses belong to a commit. If another pull request has the same commit, a skipped
+        // status could wrongly satisfy its required check.
         let own = format!("refs/pull/{}/head", event.pull);
         let is_shared = state.heads(&link.name).any(|(head, commit)| {
             commit == event.commit && head.starts_with("refs/pull/") && head != own
         });
-        // Nor does a new branch put right what the same commit did on the default one.
+        // Post no statuses for a branch whose commit already ran on the default branch, so that
+        // they cannot overwrite a failure there.
         let was_there = |it: &steading_core::Event| {
             (&it.definition.repository, &it.definition.git_ref, &it.definition.kind, &it.commit)
                 == (&link.name, &found.default_ref, &event.kind, &event.commit)
@@ -150,7 +154,7 @@ impl Events {
             let name = path.rsplit('/').next().unwrap_or_default().to_owned();
             let failed = |why: String| (Some(Conclusion::Failure), why);
             let (conclusion, why) = match read {
-                // Whether it listens cannot be told.
+                // Report a failure, because the triggers of an invalid workflow are unknown.
                 Err(why) => failed(why),
                 Ok((pipeline, called)) => match start.matches(&pipeline) {
                     Ok(activity) => match self.admit(&start, (&path, activity), called).await {
@@ -161,7 +165,8 @@ impl Events {
                         Err(status) if status.code() == Code::InvalidArgument => {
                             failed(status.message().to_owned())
                         }
-                        // Those that were started get no status meanwhile.
+                        // Retry, but not for long if some runs have started, because they get no
+                        // status until the event ends.
                         Err(status)
                             if is_passing(&status)
                                 && (is_young
@@ -178,8 +183,8 @@ impl Events {
                         }
                     },
                     Err(NoMatch::Event(_)) if event.file.is_empty() => continue,
-                    // A check that is required would be waited for for ever. Not of a push, whose commit may
-                    // be another branch's too, and have failed there.
+                    // Post a status, or a required check would stay pending forever. Pushes get no
+                    // such status, because the same commit may have failed on another branch.
                     Err(NoMatch::Paths) if event.pull > 0 && !is_shared => (
                         Some(Conclusion::Skipped),
                         "skipped: no changed file matches the path filter".to_owned(),
@@ -193,7 +198,8 @@ impl Events {
             } else {
                 format!("{name}: {why}")
             });
-            // A mistake of whoever asked by hand is none of the commit's.
+            // A failed manual dispatch is the user's mistake, so it must not mark the commit as
+            // failed.
             let is_told = conclusion.is_some() && event.cause != Cause::Person;
             end.checks.extend(is_told.then_some((path, About::Words { conclusion, text: why })));
         }
@@ -229,7 +235,8 @@ impl Events {
             git: imported.git.clone(),
             event_name: event.kind.clone(),
             event: told,
-            // Also where it is closed, and its head stands for the merge: concurrency groups are named by it.
+            // Use the merge ref even for a closed pull request, whose head commit is tested
+            // instead. Concurrency groups are named after this ref.
             git_ref: match link.api.forge == Forge::GitHub
                 && event.pull > 0
                 && event.git_ref.starts_with("refs/pull/")
@@ -248,8 +255,9 @@ impl Events {
                 .collect(),
             ..Submission::default()
         };
-        // Nothing else: a variable may have changed since the leader before tried.
-        // Requests are remembered by the project's name, which may have been another one's.
+        // The request digest covers only the project ID and the path, because variables may have
+        // changed since an earlier leader's try. The ID is needed because requests are stored by
+        // project name, which can be reused.
         let whose = format!("{} {path}", link.row.project.id);
         let body = steading_cas::hash::digest_of(DigestFunction::Blake3, whose.as_bytes());
         let received = Received {
@@ -285,14 +293,15 @@ impl Start<'_> {
         let skip = SKIPS
             .iter()
             .find(|it| message.contains(**it))
-            // Who approves a stranger's commit wants it tested.
+            // Ignore skip markers in an untrusted commit, because its approver wants it tested.
             .filter(|_| ["push", "pull_request"].contains(&kind.as_str()) && !self.event.foreign);
         Some(match skip {
             _ if files.is_empty() => {
                 "the commit has no workflow files, for example in .github/workflows".to_owned()
             }
             _ if kind.is_empty() => format!("workflows found: {}", files.len()),
-            // A poll knows the author of a release, but not who pushed.
+            // Ignore the bot account's own events. A poll can identify the author of a release, but
+            // not of a push.
             _ if (*cause == Cause::Hook || kind == "release")
                 && !actor.is_empty()
                 && !self.is_moved
@@ -308,7 +317,8 @@ impl Start<'_> {
         })
     }
 
-    /// Answers the activity that the workflow is started for.
+    /// Matches the event against the workflow's triggers, and returns the activity for which the
+    /// workflow runs.
     fn matches(&self, pipeline: &Pipeline) -> Result<&str, NoMatch> {
         let NewEvent { kind, activity, git_ref, .. } = self.event;
         let git_ref = match kind.as_str() {
@@ -323,10 +333,10 @@ impl Start<'_> {
         };
         let is_first = activity == "synchronize" && self.event.moved.before.is_empty();
         let also = [
-            // Who tests each commit has to test it with its new base.
+            // A workflow that tests every commit must also test this commit against its new base.
             (self.is_moved, "synchronize"),
             (is_edit(&self.payload), "edited"),
-            // Its hook was lost, or overtaken.
+            // The `opened` webhook was lost or has not arrived yet.
             (is_first, "opened"),
         ];
         let also = also.into_iter().filter_map(|(is, activity)| is.then_some(activity));
@@ -342,13 +352,14 @@ fn is_passing(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::Internal)
 }
 
-/// `file`: empty for all; else a path, or a name with or without its ending.
+/// Whether `file` selects the workflow at `path`. `file` is a path, a file name with or without its
+/// extension, or empty to select all workflows.
 fn is_meant(file: &str, path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     [path, name, name.rsplit_once('.').map_or(name, |it| it.0), ""].contains(&file)
 }
 
-/// Computes.
+/// Parses the commit's workflow files. CPU-intensive.
 fn read(imported: &Imported) -> Vec<File> {
     let overlay = imported.texts.get(OVERLAY_FILE).cloned().transpose();
     let read = |path: &String| {

@@ -26,37 +26,39 @@ use super::forge::Status;
 use super::{Events, FOUND_FOR, Link};
 use crate::lines::first_failed;
 
-/// After so long a last word is given up that the forge does not take, milliseconds.
+/// How long a final status is retried before it is abandoned, in milliseconds.
 const OWED_MS_MAX: u64 = 86_400_000;
 
-/// Before a status is tried again that the forge refused; the others do not wait for it.
+/// Delay before retrying a status that the forge rejected. Other statuses are sent in the meantime.
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 
-/// So many refusals in a round are the forge's trouble, and not that of single statuses.
+/// More rejections than this in one round indicate a problem with the forge, not with individual
+/// statuses.
 const REFUSALS_MAX: usize = 3;
 
-/// Longest description, bytes: GitHub takes 140 characters.
+/// Maximum length of a status description, in bytes. GitHub accepts 140 characters.
 const DESCRIPTION_BYTES_MAX: usize = 140;
 
-/// How long a failure's status waits until its log is at hand.
+/// How long a failure status waits for the failed job's log to be prefetched.
 const WARM_MAX: Duration = Duration::from_secs(10);
 
-/// What this leader knows of the reports of the state.
+/// Tracks which of the state's reports this leader has delivered to the forge.
 #[derive(Debug, Default)]
 pub(super) struct Told(BTreeMap<CheckKey, Known>);
 
 #[derive(Clone, Debug, Default)]
 struct Known {
-    /// What the forge has taken: of which version of the report, and whether that was its last word.
+    /// The report version that the forge last accepted, and whether that was the final status.
     taken: Option<(u64, bool)>,
-    /// Until when an earlier one may arrive.
+    /// Until when an earlier, unanswered request could still reach the forge.
     in_doubt: Option<Instant>,
-    /// When the forge refused it last, and why.
+    /// The time and reason of the forge's last rejection.
     refused: Option<(Instant, String)>,
 }
 
 impl Told {
-    /// Of a leader that begins.
+    /// The initial state for a new leader, which must assume that its predecessor has a request in
+    /// flight for every report.
     pub(super) fn anew(state: &State, in_doubt: Duration) -> Self {
         let known = Known { in_doubt: Some(Instant::now() + in_doubt), ..Known::default() };
         let all = state.repositories().flat_map(|(name, _)| state.reports(name));
@@ -67,7 +69,7 @@ impl Told {
         self.0.retain(|key, _| state.report(key).is_some());
     }
 
-    /// Those of a repository that are to be sent now.
+    /// The repository's reports that should be sent now.
     pub(super) fn due<'a>(
         &'a self,
         state: &'a State,
@@ -85,7 +87,8 @@ impl Told {
         state.reports(repository).filter(is_due).map(|(key, _)| key)
     }
 
-    /// Of these, those for one round: what is refused holds up nothing else.
+    /// Selects the due reports for one round. Previously rejected reports go last, so that they do
+    /// not block others.
     fn round(&self, state: &State, repository: &str) -> Vec<CheckKey> {
         let mut due: Vec<&CheckKey> = self.due(state, repository).collect();
         due.sort_by_cached_key(|key| {
@@ -94,7 +97,7 @@ impl Told {
         due.into_iter().take(REPORTS_PER_PROPOSAL_MAX).cloned().collect()
     }
 
-    /// Why statuses of a repository are refused.
+    /// The reason why the forge is rejecting one of the repository's statuses, if any.
     pub(super) fn refusal(&self, repository: &str) -> Option<String> {
         let mut its = self.0.iter().filter(|(key, _)| key.0 == repository);
         its.find_map(|(_, known)| Some(known.refused.as_ref()?.1.clone()))
@@ -102,13 +105,14 @@ impl Told {
 }
 
 impl Events {
-    /// One round for one repository.
+    /// Sends one round of due statuses for a repository.
     pub(super) async fn tell(&self, name: &str) -> anyhow::Result<()> {
         let (link, state) = (self.link(name), self.replica.view());
         let due = self.memory.told.lock().round(&state, name);
         let (mut settled, mut refusals, mut trouble) = (Vec::new(), 0, None);
         for key in due {
-            // A leader that was deposed knows less than the one who tells now.
+            // The barrier prevents a deposed leader from overwriting its successor's status with a
+            // stale one.
             let state = self.replica.view_after_barrier().await?;
             let Some(report) = state.report(&key) else { continue };
             let (last, began) = (last_since(&state, report), Instant::now());
@@ -127,12 +131,14 @@ impl Events {
                     (known.taken, known.refused) = (Some((report.version, last.is_some())), None)
                 }
                 Some(Err(error)) => {
-                    // What a proxy answers says nothing of what the forge behind it did.
+                    // A 5xx response may come from a proxy, so the forge may still have received
+                    // the request.
                     let status = error.downcast_ref().and_then(ForgeError::status);
                     if status.is_none_or(|status| status >= 500) {
                         known.in_doubt = Some(Instant::now() + self.status_in_doubt);
                     }
-                    // Gitea answers 500 for a commit that it does not have.
+                    // These errors concern only this status. Gitea responds with 500 for an unknown
+                    // commit.
                     let is_its_own = matches!(status, Some(404 | 422 | 500));
                     if is_its_own {
                         (known.refused, refusals) =
@@ -177,7 +183,8 @@ impl Events {
                 let mut path = format!("/runs/{}", run.id.counter());
                 if run.conclusion == Some(Conclusion::Failure) && self.http_url.is_some() {
                     path.push_str("/failure");
-                    // The click comes at once, and its log may be in the bucket alone.
+                    // Prefetch the log from the object store, because users follow the link right
+                    // away.
                     let _ = tokio::time::timeout(WARM_MAX, self.lines.warm(state, run.id)).await;
                     self.replica.read_barrier().await?;
                 }
@@ -190,7 +197,7 @@ impl Events {
             Some(Conclusion::Failure) => "failure",
             Some(Conclusion::Cancelled) => "error",
         };
-        // GitHub refuses characters of four bytes here.
+        // GitHub rejects four-byte UTF-8 characters in a description.
         let text: String = text
             .chars()
             .map(|c| if c.is_control() || c.len_utf8() > 3 { ' ' } else { c })
@@ -208,13 +215,14 @@ impl Events {
     }
 }
 
-/// A merge queue waits for the very names that are required of its pull requests.
+/// Renames a `merge_group` status to its `pull_request` name, because a merge queue waits for the
+/// names required of pull requests.
 fn required_as(context: &str) -> String {
     let of_queue = context.strip_suffix("(merge_group)");
     of_queue.map_or_else(|| context.to_owned(), |name| format!("{name}(pull_request)"))
 }
 
-/// Since when nothing more is to be said, milliseconds since the Unix epoch.
+/// When the report became final, in Unix milliseconds. `None` while its run is in progress.
 fn last_since(state: &State, report: &Report) -> Option<u64> {
     match report.about {
         About::Run { run } => {

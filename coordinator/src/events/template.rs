@@ -50,13 +50,14 @@ fn plain(text: &str) -> String {
         let is_markup = match c {
             '<' | '>' | '[' | ']' | '*' | '~' | '|' | '`' | '\\' => true,
             '_' => !follows_word || !after.starts_with(char::is_alphanumeric),
-            // An email address is no mention, but Discord finds these two inside a word too.
+            // Leave the `@` of an email address, except before `everyone` and `here`, which Discord
+            // treats as mentions even inside a word.
             '@' => !follows_word || after.starts_with("everyone") || after.starts_with("here"),
             // A character reference such as `&#64;` could spell any markup character.
             '&' => {
                 after.trim_start_matches(|c: char| c == '#' || c.is_alphanumeric()).starts_with(';')
             }
-            // A heading.
+            // A leading `#` starts a Markdown heading.
             '#' => before.chars().rev().all(char::is_whitespace),
             _ => false,
         };

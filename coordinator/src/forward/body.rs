@@ -1,5 +1,5 @@
-//! Bodies on their way: one that can be had back as long as nobody has read of it, and
-//! one that ends when there is nobody to fill it.
+//! HTTP body wrappers for forwarding: a request body that can be reused if it was never read, and a
+//! response body that ends when the leader is lost.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, header};
 
-/// The body of a request that may have to be made again.
+/// A request body that can be recovered for a retry, provided that it has not been read.
 pub(super) struct Lent(Arc<Mutex<Slot>>);
 
 struct Slot {
@@ -28,12 +28,12 @@ impl Lent {
         Self(Arc::new(Mutex::new(Slot { body: Some(body), touched: false })))
     }
 
-    /// The body, for one attempt.
+    /// Returns a handle to the body for one attempt.
     pub(super) fn borrow(&self) -> Body {
         Body::new(Borrowed(Arc::clone(&self.0)))
     }
 
-    /// The body as it came, unless something of it was read.
+    /// Returns the original body, or `None` if an attempt has started to read it.
     pub(super) fn take_back(self) -> Option<Body> {
         let mut slot = self.0.lock();
         if slot.touched { None } else { slot.body.take() }
@@ -52,7 +52,7 @@ impl HttpBody for Borrowed {
         slot.touched = true;
         match &mut slot.body {
             Some(body) => Pin::new(body).poll_frame(context),
-            // Taken back: what still holds this attempt is on its way out.
+            // The body was taken back for a retry, so this attempt is obsolete.
             None => Poll::Ready(Some(Err(Status::cancelled(
                 "the request was redirected to another coordinator",
             )))),
@@ -68,10 +68,11 @@ impl HttpBody for Borrowed {
     }
 }
 
-/// The future that ends a body, with what it says.
+/// A future that resolves to the status with which to end a body early.
 type End = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-/// The body of an answer that ends before its time where its sender is lost.
+/// A response body that ends early, with a gRPC status, when its `end` future resolves or its
+/// connection breaks.
 pub(crate) struct Until {
     body: Body,
     end: Option<End>,
@@ -91,7 +92,8 @@ impl HttpBody for Until {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // What has arrived is passed on first: it is true whoever leads by now.
+        // Deliver the frames that have already arrived first. They are valid even if the leader has
+        // changed.
         match Pin::new(&mut self.body).poll_frame(context) {
             Poll::Pending => (),
             Poll::Ready(Some(Err(error))) => {
@@ -120,7 +122,7 @@ impl HttpBody for Until {
     }
 }
 
-/// The end of an answer, with what became of it.
+/// Encodes `status` as the trailers of a gRPC response.
 fn trailers(status: Status) -> Frame<Bytes> {
     let mut headers: HeaderMap = status.into_http::<Body>().into_parts().0.headers;
     headers.remove(header::CONTENT_TYPE);
@@ -163,7 +165,7 @@ mod tests {
         assert_eq!(trailers.get("grpc-status").unwrap(), "14");
     }
 
-    /// Sends nothing, and does not end.
+    /// A body that never yields a frame and never ends.
     struct Silent;
 
     impl HttpBody for Silent {
@@ -196,7 +198,7 @@ mod tests {
         Body::new(Text(Some(text.into())))
     }
 
-    /// One frame.
+    /// A body that consists of a single frame.
     struct Text(Option<Bytes>);
 
     impl HttpBody for Text {

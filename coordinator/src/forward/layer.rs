@@ -12,7 +12,7 @@ impl Middleware for Forward {
         if !is_the_leaders(request.uri().path()) || self.leadership.term().is_ok() {
             return Box::pin(next.call(request));
         }
-        // The one that is ready answers, its clone takes its place.
+        // Keep the service instance that was polled as ready, and leave a clone in its place.
         let mut ready = std::mem::replace(next, next.clone());
         let forward = self.clone();
         Box::pin(async move {

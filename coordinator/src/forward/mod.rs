@@ -45,37 +45,38 @@ use crate::peers::Dialler;
 use body::Lent;
 pub(crate) use body::Until;
 
-/// Header of a request that was passed on.
+/// Header that marks a request as forwarded.
 pub(crate) const HOP: &str = "steading-hop";
-/// Our own services.
+/// Path prefix of Steading's own gRPC services.
 const OURS: &str = "/steading.v1.";
-/// Of them, those in which every replica speaks for itself.
+/// Services that every replica handles itself.
 const ANSWERED_HERE: [&str; 4] = ["Agents", "Replication", "Join", "Results"];
-/// And methods that are served from what every replica has.
+/// Individual methods that every replica serves from its local state.
 const SERVED_HERE: [&str; 1] = ["/steading.v1.Pipelines/WatchRun"];
 
-/// The calls that last as long as their caller reads.
+/// Streaming methods that stay open for as long as the client keeps reading.
 pub(crate) const READING: [&str; 2] =
     ["/steading.v1.Pipelines/WatchRun", "/steading.v1.Pipelines/ReadLog"];
 
-/// The way to the leader, whoever it is.
+/// Middleware that forwards requests to the current leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Forward {
     leadership: Leadership,
     dialler: Dialler,
-    /// By endpoint, and whether for readers: who does not read must not stall the calls of
-    /// others. Those of replicas that no longer are go when the next is made.
+    /// Cached channels, keyed by endpoint and by whether the channel carries long-lived streams.
+    /// Streams use a separate channel, so a stalled reader cannot block other calls. Channels to
+    /// former replicas are dropped when a new channel is created.
     channels: Arc<Mutex<BTreeMap<(String, bool), Channel>>>,
-    /// Ends what is being passed on.
+    /// Cancels all forwarded requests on shutdown.
     stop: CancellationToken,
 }
 
-/// As the gate in front of this found out.
+/// Returns the caller that the authentication middleware identified, as a header value.
 fn who_asked(request: &Request<Body>) -> Option<HeaderValue> {
     request.extensions().get::<Caller>()?.to_string().parse().ok()
 }
 
-/// Where a request is answered.
+/// The replica that must handle a request.
 enum Place {
     Here,
     There(Leader),
@@ -86,7 +87,8 @@ impl Forward {
         Self { leadership, dialler, channels: Arc::default(), stop }
     }
 
-    /// Answers the request at the leader; `Err` gives it back, for this replica leads.
+    /// Forwards the request to the leader. If this replica turns out to be the leader, returns the
+    /// request in `Err` for local handling.
     async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Request<Body>> {
         let hopped = request.headers().contains_key(HOP);
         let Some(asked) = who_asked(&request) else {
@@ -105,7 +107,7 @@ impl Forward {
             match self.send(&leader, &parts, lent.borrow()).await {
                 Ok(response) => return Ok(response),
                 Err(status) => match lent.take_back() {
-                    // Nobody heard of it: the next leader may.
+                    // The body was never read, so the request can safely go to the next leader.
                     Some(untouched) => body = untouched,
                     None => break status,
                 },
@@ -127,7 +129,7 @@ impl Forward {
         }
     }
 
-    /// Waits until another one leads. False: none did in time.
+    /// Waits until `leader` is no longer the leader. Returns false if the deadline passes first.
     async fn left(&self, leader: &Leader, patience: tokio::time::Instant) -> bool {
         tokio::time::timeout_at(patience, self.leadership.clone().left(leader.id)).await.is_ok()
     }
@@ -163,8 +165,8 @@ impl Forward {
         Ok(response.map(|body| Body::new(Until::new(body, Box::pin(until)))))
     }
 
-    /// Resolves once this replica leads no longer to this leader, or is to stop: what
-    /// to tell those whose requests were passed on.
+    /// Resolves when `leader` stops being the leader or this replica shuts down. The output is the
+    /// status with which to end forwarded requests.
     fn ended(&self, leader: u64) -> impl Future<Output = Status> + Send + use<> {
         let (leadership, stop) = (self.leadership.clone(), self.stop.clone());
         async move {
@@ -175,7 +177,8 @@ impl Forward {
         }
     }
 
-    /// A channel to the replica there, shared by all who ask.
+    /// Returns the shared channel to `endpoint`. `reads` selects the channel for long-lived
+    /// streams.
     pub(crate) fn channel(&self, endpoint: &str, reads: bool) -> Result<Channel, Status> {
         let key = (endpoint.to_owned(), reads);
         let windows = if reads { Windows::PATIENT } else { Windows::FAST };
@@ -195,7 +198,7 @@ impl Forward {
     }
 }
 
-/// Whether only the leader can answer this method.
+/// Whether only the leader can handle this method.
 fn is_the_leaders(path: &str) -> bool {
     let Some(rest) = path.strip_prefix(OURS) else {
         return false;

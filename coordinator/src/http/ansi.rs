@@ -1,9 +1,10 @@
-//! A line of a log as a terminal would have left it: with its colours, without all other controls.
+//! Renders a log line as HTML, as a terminal would display it. ANSI colours are kept and other
+//! escape sequences are removed.
 
 use maud::{Html, html};
 use vte::{Params, Parser, Perform};
 
-/// The classes of the eight colours; black and white are the page's own.
+/// CSS classes for the eight ANSI colours. Black and white use the page's text colour.
 const COLOURS: [&str; 8] = ["", "red", "green", "yellow", "blue", "magenta", "cyan", ""];
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -16,7 +17,7 @@ struct Style {
 struct Line {
     pieces: Vec<(Style, String)>,
     style: Style,
-    /// What comes next is written over it, as by a progress bar.
+    /// A carriage return was seen, so the next character replaces the line, as in a progress bar.
     returned: bool,
 }
 
@@ -57,7 +58,8 @@ impl Perform for Line {
                 1 | 22 => self.style.bold = *code == 1,
                 30..=37 | 90..=97 => self.style.colour = COLOURS[usize::from(code % 10)],
                 39 => self.style.colour = "",
-                // What follows are the numbers of a colour that may not be readable here.
+                // Ignore 256-colour and RGB codes and their arguments, because such colours may be
+                // unreadable on the page.
                 38 | 48 => return,
                 _ => (),
             }

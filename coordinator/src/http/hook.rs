@@ -1,4 +1,5 @@
-//! `POST /hooks/PROJECT`. Nothing of a body is looked at before its signature is found good.
+//! Receives forge webhooks at `POST /hooks/PROJECT`. The body is not parsed until its signature has
+//! been verified.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,20 +19,22 @@ use tonic::Code;
 
 use super::{BODY_MAX, Door, ITSELF, Response, call, plain};
 
-/// For how long a hook waits for a leader, and between two tries. Gitea waits five seconds for its answer, GitHub ten.
+/// How long a webhook waits for a leader to be elected. Gitea waits five seconds for a response,
+/// and GitHub ten.
 const ELECTION_MAX: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(100);
 
 const NO_LEADER: &str = "the cluster has no leader; the farm will poll for missed changes";
 
-/// Largest body, bytes: GitHub sends none beyond it.
+/// Maximum size of a body, in bytes. GitHub sends nothing larger.
 const BYTES_MAX: usize = 25 << 20;
 
-/// Bodies beyond so many bytes are read so many at once. Who keeps these seats keeps no usual hook out.
+/// Bodies larger than this many bytes need one of `LARGE_BODIES_MAX` permits. A client that holds
+/// all permits cannot block webhooks of normal size.
 const SMALL_BYTES_MAX: usize = 128 << 10;
 pub(super) const LARGE_AT_ONCE: usize = 4;
 
-/// What goes from a payload that is too large, in turn.
+/// The fields that are emptied, in this order, until an oversized payload fits.
 const SPARED: [&str; 6] = [
     "/commits",
     "/head_commit/added",
@@ -61,7 +64,8 @@ impl Door {
             return not_found();
         };
         let began = tokio::time::Instant::now();
-        // The hook may be younger than what this replica knows.
+        // Catch up with the leader first, because the repository may have been connected only
+        // moments ago.
         let is_current = self.events.replica.read_barrier_anywhere().await.is_ok();
         let (keys, is_form) = (
             self.keys(project),
@@ -90,7 +94,8 @@ impl Door {
             payload: payload.into(),
             body_digest,
         };
-        // No forge repeats a hook, and no poll finds a release or a merge queue. Its body makes a repetition known.
+        // Retry during an election, because forges do not redeliver a failed webhook. The body's
+        // digest makes a repeated delivery idempotent.
         let delivered = loop {
             match EventsClient::new(self.channel.clone())
                 .deliver(call(ITSELF, request.clone()))
@@ -113,7 +118,7 @@ impl Door {
         }
     }
 
-    /// None where it breaks off, or is too large.
+    /// Reads the request body. Returns `None` if it is incomplete or too large.
     async fn body(&self, mut body: Incoming) -> Option<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
         let (mut bytes, mut seat) = (Vec::new(), None);
         while let Some(frame) = body.frame().await {
@@ -128,7 +133,8 @@ impl Door {
         Some((bytes, seat))
     }
 
-    /// Of each of the project's repositories, with its name and number.
+    /// The webhook signing key of each of the project's repositories, with the repository's name
+    /// and ID.
     fn keys(&self, project: &str) -> Vec<((String, u64), hmac::Key)> {
         let state = self.events.replica.view();
         let its =
@@ -144,7 +150,8 @@ impl Door {
     }
 }
 
-/// Whose it is, its payload, and the digest of its body. Computes.
+/// Verifies the signature and parses the body. Returns the matching key's repository, the payload
+/// and the body's digest. CPU-intensive.
 fn open<T: Clone>(
     keys: &[(T, hmac::Key)],
     signature: &[u8],
@@ -152,11 +159,12 @@ fn open<T: Clone>(
     (body, _seat): (Vec<u8>, Option<OwnedSemaphorePermit>),
 ) -> Option<(T, Option<String>, Digest)> {
     if keys.is_empty() {
-        // It takes as long as for a project that is there.
+        // Compute a dummy signature, so that the response time does not reveal whether the project
+        // exists.
         std::hint::black_box(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b""), &body));
     }
     let (whose, _) = keys.iter().find(|(_, key)| hmac::verify(key, &body, signature).is_ok())?;
-    // What GitHub's form for a hook that is made by hand begins with.
+    // A webhook created manually on GitHub is form-encoded by default.
     let field = is_form
         .then(|| form_urlencoded::parse(&body).find(|(name, _)| name == "payload"))
         .flatten();

@@ -1,4 +1,5 @@
-//! Connections of browsers and forges: anybody's, so bounded in number and time.
+//! Accepts the web server's connections and terminates TLS. Anyone can connect, so connections are
+//! limited in number and duration.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -22,24 +23,26 @@ use tokio_rustls::TlsAcceptor;
 use super::Door;
 use crate::readers;
 
-/// Connections at once. Beyond it whoever has most loses the oldest, once that had its turn.
+/// Maximum number of open connections. Beyond it, the address block with the most connections loses
+/// its oldest, after a grace period of `EVICTION_GRACE`.
 const CONNECTIONS_MAX: usize = 1_024;
 const TURN: Duration = Duration::from_secs(1);
 
-/// How long a handshake may take, and the head of a request, with the wait for it; and a whole connection.
+/// Timeout for a TLS handshake, and for waiting for and reading a request's headers.
 const HEAD_MAX: Duration = Duration::from_secs(15);
 const CONNECTION_MAX: Duration = Duration::from_secs(3_600);
 
-/// Largest head of a request, bytes.
+/// Maximum size of a request's headers, in bytes.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// How long to wait where the process has no more files to open.
+/// Delay after a failed accept, as when the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How often the certificate's files are read again: whoever renews it tells nobody.
+/// Interval between reloads of the certificate files, because renewal tools do not notify the
+/// coordinator.
 const REREAD: Duration = Duration::from_secs(60);
 
-/// What the door shows to browsers and forges.
+/// The web server's TLS certificate, which is periodically reloaded from its files.
 #[derive(Clone, Debug)]
 pub struct HttpCertificate {
     files: [PathBuf; 2],
@@ -48,11 +51,11 @@ pub struct HttpCertificate {
 }
 
 impl HttpCertificate {
-    /// Reads a certificate with those above it, and its key; PEM. Blocks.
+    /// Reads a certificate chain and its private key from PEM files. Blocks on I/O.
     ///
     /// # Errors
     ///
-    /// A file cannot be read, or they do not belong together.
+    /// A file cannot be read, or the key does not match the certificate.
     pub fn read(chain: PathBuf, key: PathBuf) -> anyhow::Result<Self> {
         let all = CertificateDer::pem_file_iter(&chain).and_then(Iterator::collect);
         let all =
@@ -92,7 +95,7 @@ impl HttpCertificate {
 }
 
 impl Door {
-    /// Answers for as long as somebody waits for this.
+    /// Serves connections until the future is dropped.
     pub(crate) async fn serve(
         self,
         listener: TcpListener,
@@ -122,7 +125,7 @@ impl Door {
     }
 
     async fn connection(self, stream: TcpStream, tls: Option<TlsAcceptor>) {
-        // Best effort: small answers are later without it.
+        // Best effort: without `TCP_NODELAY`, small responses are merely delayed.
         let _ = stream.set_nodelay(true);
         let stream: channel::Stream = match tls {
             None => Box::new(stream),

@@ -1,10 +1,12 @@
-//! Summaries of steps: Markdown by strangers. Of its HTML a few tags stay, written anew and without attributes.
+//! Renders step summaries, which are untrusted Markdown, as safe HTML. Only an allowlist of raw
+//! HTML tags is kept, and those tags are rewritten without attributes.
 
 use maud::Html;
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 use steading_model::limits::head;
 
-/// What `core.summary` of the actions' toolkit writes, and people do by hand.
+/// The allowed tags: those that `core.summary` in the Actions toolkit generates, and common
+/// hand-written tags.
 const TAGS: [&str; 27] = [
     "b",
     "blockquote",
@@ -35,27 +37,30 @@ const TAGS: [&str; 27] = [
     "ul",
 ];
 
-/// What is shown of a job's summary, bytes; and the cells that its tables may come to.
+/// Maximum rendered size of a job's summary, in bytes of Markdown. Tables are disabled if they
+/// could exceed `CELLS_MAX`.
 const BYTES_MAX: usize = 256 << 10;
 const CELLS_MAX: usize = 100_000;
 
-/// Tags that are open at once.
+/// Maximum nesting depth of raw HTML tags.
 const OPEN_MAX: usize = 32;
 
-/// Whether a link that a job has made may lead there.
+/// Whether `url` uses HTTP or HTTPS, the only schemes allowed in links that a job produces.
 pub(super) fn is_web(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with("http://")
 }
 
 pub(super) fn render(text: &str) -> Html {
     let (mut open, is_cut, text) = (Vec::new(), text.len() > BYTES_MAX, head(text, BYTES_MAX));
-    // Short rows are filled up: a few bytes can stand for many cells.
+    // Estimate the number of table cells. Short rows are padded, so a small input can produce a
+    // huge table.
     let columns = text.split(['\n', '\r']).map(|line| line.matches('|').count()).max().unwrap_or(0);
     let mut options = Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
     options.set(Options::ENABLE_TABLES, columns * text.split(['\n', '\r']).count() <= CELLS_MAX);
     let events = Parser::new_ext(text, options).map(|event| match event {
         Event::Html(html) | Event::InlineHtml(html) => Event::Html(tags(&html, &mut open).into()),
-        // A picture would tell its server who looks, and when.
+        // Turn images into links, because loading an image would reveal to its server who views the
+        // page and when.
         Event::Start(
             Tag::Link { link_type, dest_url, title, id }
             | Tag::Image { link_type, dest_url, title, id },
@@ -70,9 +75,10 @@ pub(super) fn render(text: &str) -> Html {
             Event::Start(Tag::Heading { level: below(level), id, classes, attrs })
         }
         Event::End(TagEnd::Heading(level)) => Event::End(TagEnd::Heading(below(level))),
-        // Its columns would be aligned by styles, which the page's policy refuses.
+        // Drop column alignment, which needs inline styles that the content security policy
+        // forbids.
         Event::Start(Tag::Table(_)) => Event::Start(Tag::Table(Vec::new())),
-        // As a field it would have no name for who cannot see it.
+        // Use text instead of a checkbox, which would have no label for screen readers.
         Event::TaskListMarker(done) => Event::Text(if done { "☑ " } else { "☐ " }.into()),
         other => other,
     });
@@ -85,12 +91,13 @@ pub(super) fn render(text: &str) -> Html {
     Html::from_already_escaped(html)
 }
 
-/// The page has the first two levels.
+/// Demotes a heading by two levels, because the page itself uses `h1` and `h2`.
 fn below(level: HeadingLevel) -> HeadingLevel {
     HeadingLevel::try_from(level as usize + 2).unwrap_or(HeadingLevel::H6)
 }
 
-/// No `<` of the text is left: each begins one of [`TAGS`] as it is written here, or goes with its tag.
+/// Sanitizes raw HTML. Allowed [`TAGS`] are rewritten, other tags are removed, and any remaining
+/// `<` is escaped. `open` tracks the unclosed tags.
 fn tags(html: &str, open: &mut Vec<&'static str>) -> String {
     let mut pieces = html.split('<');
     let mut out = pieces.next().unwrap_or_default().to_owned();

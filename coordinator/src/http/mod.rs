@@ -42,54 +42,56 @@ use crate::events::Events;
 pub use listen::HttpCertificate;
 pub use page::json_of;
 
-/// Nothing runs, and nothing is loaded, but this door's own files; [`STYLE`] is named behind it by its hash.
+/// The content security policy, which allows only this server's own scripts and images. The hash of
+/// [`STYLE`] is appended at startup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
-/// On every answer, beside the policy.
+/// Security and cache headers added to every response.
 const HEADERS: [(&str, &str); 4] = [
     ("x-content-type-options", "nosniff"),
-    // With `no-referrer` a form's Origin would be `null`.
+    // With `no-referrer`, browsers would send `Origin: null` when submitting a form.
     ("referrer-policy", "same-origin"),
     ("cross-origin-opener-policy", "same-origin"),
     ("cache-control", "no-store"),
 ];
 
-/// It stands in each page: a browser shows nothing before it has it, and takes 20 ms to find it in its cache.
+/// The style sheet, inlined in every page. A browser renders nothing without it, and needs 20 ms
+/// even to load it from its cache.
 const STYLE: &str = include_str!("page/page.css");
 
-/// Name, type and content.
+/// The static files, as name, content type and content.
 const FILES: [(&str, &str, &str); 2] = [
     ("page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
     ("icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
 ];
 
-/// Largest form, bytes: the inputs of a run by hand, escaped.
+/// Maximum size of a form, in bytes. Large enough for the URL-encoded inputs of a manual run.
 const FORM_BYTES_MAX: usize = 200 << 10;
 
-/// How long a body may take to come.
+/// Timeout for reading a request body.
 const BODY_MAX: Duration = Duration::from_secs(10);
 
-/// The door's own name where it asks for no visitor.
+/// The identity for gRPC calls that the web server makes for itself, not for a signed-in user.
 const ITSELF: &str = "coordinator/door";
 
 type Response = hyper::Response<Body>;
 
-/// Clones share it.
+/// The web server's request handler. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Door {
     events: Events,
     url: Arc<str>,
     channel: Channel,
-    /// For logs that go on as fast as their readers do.
+    /// A channel for log downloads, which last as long as the client takes to read them.
     patient: Channel,
-    /// For large hooks, whose signatures are not known yet.
+    /// Limits how many large webhook bodies are buffered before their signatures are verified.
     seats: Arc<Semaphore>,
-    /// Differs where one of [`FILES`] does.
+    /// A hash of [`FILES`], used in their URLs for cache busting.
     files_mark: Arc<str>,
     policy: HeaderValue,
 }
 
-/// The fields of a query or a form.
+/// The fields of a query string or a submitted form.
 #[derive(Debug, Default)]
 struct Fields(Vec<(String, String)>);
 
@@ -102,12 +104,12 @@ impl Fields {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 
-    /// Empty where there is none.
+    /// The field's value, or an empty string if it is missing.
     fn text(&self, name: &str) -> String {
         self.get(name).unwrap_or_default().to_owned()
     }
 
-    /// 0 where there is none.
+    /// The field's numeric value, or 0 if it is missing or invalid.
     fn number<T: std::str::FromStr + Default>(&self, name: &str) -> T {
         self.get(name).and_then(|value| value.parse().ok()).unwrap_or_default()
     }
@@ -165,7 +167,8 @@ impl Door {
         response
     }
 
-    /// Whether a page of ours sent it: at the farm's address, or at that of this replica.
+    /// Whether the request's `Origin` is the farm's URL or this coordinator's own address. Prevents
+    /// cross-site request forgery.
     fn is_own(&self, headers: &HeaderMap) -> bool {
         let [origin, host] = [header::ORIGIN, header::HOST]
             .map(|name| headers.get(name).and_then(|it| it.to_str().ok()));
@@ -184,7 +187,8 @@ impl Door {
             return plain(StatusCode::NOT_FOUND, "file not found");
         };
         let mut response = whole(StatusCode::OK, kind, Bytes::from_static(text.as_bytes()));
-        // Another replica may be of another version.
+        // Allow caching only if the hash matches, because the page may have come from a coordinator
+        // with different files.
         if query.get("v") == Some(&self.files_mark) {
             response.headers_mut().insert(
                 header::CACHE_CONTROL,
@@ -195,10 +199,10 @@ impl Door {
     }
 }
 
-/// A call in the name of `who`, `ROLE/ID`.
+/// Builds a gRPC request on behalf of `who`, given as `ROLE/ID`.
 fn call<T>(who: &str, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    // Without it nothing is answered.
+    // If `who` is not a valid header value, the header is omitted and the service rejects the call.
     if let Ok(who) = who.parse() {
         request.metadata_mut().insert(ON_BEHALF_OF, who);
     }
@@ -220,7 +224,7 @@ fn plain(status: StatusCode, text: &str) -> Response {
     whole(status, "text/plain; charset=utf-8", format!("{text}\n").into())
 }
 
-/// `to`: a path of this door.
+/// Redirects to `to`, a path on this server.
 fn see_other(to: &str) -> Result<Response, Status> {
     let mut response = plain(StatusCode::SEE_OTHER, "see other");
     let to =

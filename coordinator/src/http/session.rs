@@ -1,4 +1,5 @@
-//! Who asks for a page. `stead web` prints a link; it shows a name, and its button begins the session.
+//! Authenticates web UI requests. `stead web` prints a single-use sign-in link, whose page shows
+//! the user's name and a button that starts the web session.
 
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
@@ -16,7 +17,8 @@ use super::{Door, Fields, ITSELF, Response, call, see_other, whole};
 use crate::auth::secret_hash;
 
 impl Door {
-    /// `form`: it is a change.
+    /// Authenticates a request and renders its page. `form` is set for POST requests, which change
+    /// state.
     pub(super) async fn visit(
         &self,
         head: &Parts,
@@ -59,7 +61,8 @@ impl Door {
         })
     }
 
-    /// A look at the link uses nothing up: chats and mail filters look at links.
+    /// Handles a sign-in link. Only a POST consumes the link, because chat applications and mail
+    /// filters fetch links automatically.
     async fn login(&self, link: &str, query: &Fields, is_meant: bool) -> Result<Response, Status> {
         let hash = secret_hash(link);
         let visit = self.find(&hash, true).await?;
@@ -86,7 +89,7 @@ impl Door {
     }
 
     fn stranger(&self, head: &Parts, is_change: bool) -> Response {
-        // It is for a shell.
+        // The path becomes part of a shell command, so it must be free of special characters.
         let to = Some(head.uri.path()).filter(|path| is_path(path) && *path != "/" && !is_change);
         let body = html! {
             h1 { "Sign in" }
@@ -108,7 +111,8 @@ impl Door {
                 .cloned()
         };
         if !hash.is_empty() && find().is_none() {
-            // It may have begun at another replica a moment ago.
+            // The session may have just been created through another coordinator, so catch up with
+            // the leader.
             let current = replica.read_barrier_anywhere().await;
             current
                 .map_err(|_| Status::unavailable("the cluster has no leader; try again shortly"))?;
@@ -121,7 +125,7 @@ impl Door {
         VisitsClient::new(self.channel.clone()).end_visit(request).await.map(drop)
     }
 
-    /// With its prefix no other host of the domain can set it.
+    /// The `__Host-` prefix prevents other hosts in the domain from setting the cookie.
     fn cookie_name(&self) -> &'static str {
         if self.is_https() { "__Host-steading" } else { "steading" }
     }
@@ -139,7 +143,7 @@ impl Door {
 
     fn with_cookie(&self, to: &str, secret: &str, seconds: u64) -> Result<Response, Status> {
         let (name, secure) = (self.cookie_name(), if self.is_https() { "; Secure" } else { "" });
-        // With `Strict` each link from the forge would ask who is there.
+        // With `SameSite=Strict`, every link from the forge would lead to the sign-in page.
         let cookie =
             format!("{name}={secret}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
         let mut response = see_other(to)?;
@@ -150,7 +154,7 @@ impl Door {
     }
 }
 
-/// Whether it leads to this door and no other, and means nothing to a shell.
+/// Whether `path` stays on this server and has no characters that are special to a shell.
 fn is_path(path: &str) -> bool {
     path.starts_with('/')
         && !path.contains("//")

@@ -1,4 +1,5 @@
-//! A coordinator's CA: signs what others ask for, and never what they ask it to say.
+//! A coordinator's certificate authority. It takes only the public key from a signing request, and
+//! chooses every other field of the certificate itself.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -19,20 +20,20 @@ use steading_proto::tls::{
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
-/// Most CAs above one: what a TLS library follows.
+/// Maximum number of CAs above a CA, which is the longest chain that the TLS library accepts.
 const ANCESTORS_MAX: usize = 5;
-/// How long a CA's certificate lasts: ten years. The replicated list of CAs says which
-/// of them are believed.
+/// Lifetime of a CA certificate: ten years. The replicated list of CAs decides which ones are
+/// trusted.
 const AUTHORITY_LIFE: Duration = Duration::from_secs(3_652 * 86_400);
-/// A CA's certificate is made anew when no more than this is left of it: two years, in
-/// which its coordinator leads at some time.
+/// A CA certificate is renewed when less than two years remain. Only the leader can renew, so the
+/// window must be long enough for each coordinator to lead at some point.
 const AUTHORITY_RENEWAL: Duration = Duration::from_secs(730 * 86_400);
-/// How far clocks may be apart, or be put back: certificates begin so much earlier. One that ran
-/// in local time is hours off.
+/// Certificates are backdated by this much to tolerate clock skew. A clock that was set to local
+/// time can be hours off.
 const CLOCK_SKEW: Duration = Duration::from_secs(86_400);
-/// Longest request for a certificate, bytes.
+/// Maximum size of a certificate signing request.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
-/// The one domain in which a CA names servers, so that it is of no use elsewhere.
+/// The name constraint of every CA. It makes the CA useless for servers outside the farm.
 const DOMAIN: &str = "steading.internal";
 
 /// A CA, with its private key.
@@ -40,23 +41,23 @@ const DOMAIN: &str = "steading.internal";
 pub(crate) struct Ca {
     issuer: Issuer<'static, KeyPair>,
     cluster: String,
-    /// Its certificate, then those of the CAs above it.
+    /// The CA's own certificate, followed by its ancestors.
     chain: Vec<CertificateDer<'static>>,
 }
 
-/// A request for a certificate whose sender has shown that it has the key.
+/// A certificate signing request whose signature has been verified.
 pub(crate) struct Asked {
     request: CertificateSigningRequestParams,
-    /// Of the public key.
+    /// The hash of the request's public key.
     pub(crate) key: SpkiHash,
 }
 
 impl Asked {
-    /// Reads a request; of all that it says, only the key is kept.
+    /// Parses and verifies a DER signing request. Only its public key is ever used.
     ///
     /// # Errors
     ///
-    /// It is none, or its signature is not of its key.
+    /// The request is too large or malformed, or its signature does not match its key.
     pub(crate) fn read(csr: &[u8]) -> anyhow::Result<Self> {
         if csr.len() > REQUEST_BYTES_MAX {
             bail!(
@@ -72,11 +73,11 @@ impl Asked {
 }
 
 impl Ca {
-    /// The CA in this directory; where there is none, a new root is made.
+    /// Loads the CA from `dir`, or creates a new root CA there if none exists.
     ///
     /// # Errors
     ///
-    /// What is there cannot be used, or nothing can be written.
+    /// The existing files are invalid, or the directory is not writable.
     pub(crate) fn open(dir: &Path, cluster: &str, storage_id: &str) -> anyhow::Result<Self> {
         if !IdentityFiles::exist(dir) {
             let key = KeyPair::from_pem(&Self::key(dir)?)?;
@@ -88,11 +89,11 @@ impl Ca {
         Self::from_pem(&files.key, &files.certificates, cluster)
     }
 
-    /// A CA that the operator gives. The first certificate is its own.
+    /// Loads a CA that the operator supplied. The CA's own certificate must come first in the file.
     ///
     /// # Errors
     ///
-    /// The files cannot be read, or key and certificate do not belong together.
+    /// The files cannot be read, or the key does not match the certificate.
     pub(crate) fn given(certificate: &Path, key: &Path, cluster: &str) -> anyhow::Result<Self> {
         let read = |path: &Path| {
             steading_base::read_text_file(path)
@@ -101,13 +102,13 @@ impl Ca {
         Self::from_pem(&read(key)?, &read(certificate)?, cluster)
     }
 
-    /// The key of the CA in this directory, PEM; made where there is none.
+    /// Returns the PEM key of the CA in `dir`, generating a key if none exists.
     pub(crate) fn key(dir: &Path) -> anyhow::Result<String> {
         let made = KeyPair::generate()?;
         Ok(IdentityFiles::key_or(dir, || made.serialize_pem())?)
     }
 
-    /// Keeps the certificates of the CA whose key is in this directory.
+    /// Writes the certificate chain for the CA whose key is in `dir`.
     pub(crate) fn store(dir: &Path, chain: &[Vec<u8>]) -> anyhow::Result<()> {
         Ok(IdentityFiles::replace(dir, &to_pem(chain), "", "")?)
     }
@@ -129,27 +130,28 @@ impl Ca {
         Ok(Self { issuer, cluster: cluster.to_owned(), chain })
     }
 
-    /// Its certificate, and those above it, the nearest first.
+    /// Returns the CA's own certificate followed by its ancestors, nearest first.
     pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
 
-    /// A member's certificate, and those above it, DER.
+    /// Issues a member certificate, and returns its chain in DER.
     ///
     /// # Errors
     ///
-    /// The id has characters that no name has.
+    /// `id` contains invalid characters.
     pub(crate) fn sign(&self, asked: &Asked, role: Role, id: &str) -> anyhow::Result<Vec<Vec<u8>>> {
         let params = self.member_params(role, id, SystemTime::now())?;
         let leaf = params.signed_by(&asked.request.public_key, &self.issuer)?;
         Ok(self.below(leaf.der()))
     }
 
-    /// The same for a client who is here for a short `life`, and whose key does not own the name.
+    /// Issues a guest certificate that is valid for `life`. A guest is a client whose key does not
+    /// own its name.
     ///
     /// # Errors
     ///
-    /// As [`Ca::sign`].
+    /// See [`Ca::sign`].
     pub(crate) fn sign_guest(
         &self,
         asked: &Asked,
@@ -163,7 +165,7 @@ impl Ca {
         Ok(self.below(params.signed_by(&asked.request.public_key, &self.issuer)?.der()))
     }
 
-    /// A CA's certificate, and those above it, DER.
+    /// Issues a certificate for another coordinator's CA, and returns its chain in DER.
     ///
     /// # Errors
     ///
@@ -180,15 +182,16 @@ impl Ca {
         Ok(chain)
     }
 
-    /// A new certificate of the CA for its key, by itself, and those above it; none where
-    /// the one it has lasts. Name and key stay, so that whatever the CA signed is believed
-    /// by the new certificate as by the old one, and join tokens that name the key are good.
-    /// The old certificate stays in the chain as long as a CA above it made it: the CA above
-    /// may be what a token names.
+    /// Returns a chain with a new self-signed certificate for this CA, or `None` if renewal is not
+    /// due.
+    ///
+    /// The name and key stay the same, so existing certificates and join tokens remain valid. If
+    /// another CA signed the old certificate, the old chain is appended, because a join token may
+    /// pin an ancestor.
     ///
     /// # Errors
     ///
-    /// The certificate cannot be read.
+    /// The current certificate cannot be parsed.
     pub(crate) fn renewal(&self, now: SystemTime) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
         let (_, old) = X509Certificate::from_der(&self.chain[0])?;
         if SystemTime::from(old.validity().not_after.to_datetime()) > now + AUTHORITY_RENEWAL {
@@ -196,7 +199,7 @@ impl Ca {
         }
         let mut params = authority_params(&self.cluster, "", now)?;
         params.distinguished_name = DistinguishedName::new();
-        // Both as this file makes them.
+        // Copy the two subject fields that `authority_params` sets.
         for name in old.subject().iter_organization() {
             params.distinguished_name.push(DnType::OrganizationName, name.as_str()?);
         }
@@ -249,7 +252,7 @@ fn authority_params(
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, organisation_of(cluster));
-    // Tells one CA from the other: two of one name would be tried for each other's.
+    // Give each CA a unique name. Otherwise a verifier would try the wrong CA for a certificate.
     params.distinguished_name.push(DnType::CommonName, format!("CA {storage_id}"));
     let path = ANCESTORS_MAX as u8;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path));
@@ -267,10 +270,10 @@ fn authority_params(
     Ok(params)
 }
 
-/// Random, for one made of the key would be that of every renewal, too.
+/// Generates a random serial number. A serial derived from the key would repeat on every renewal.
 fn serial() -> anyhow::Result<SerialNumber> {
     let mut bytes = steading_base::random_bytes::<16>()?;
-    // Positive, and of one length.
+    // Make the number positive and of fixed length.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }
@@ -294,7 +297,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let now = SystemTime::now();
         let root = Ca::open(&dir.path().join("root"), CLUSTER, "one").unwrap();
-        // A second one, below it, as a coordinator has it that joined.
+        // An intermediate CA, as held by a coordinator that joined.
         let second = dir.path().join("second");
         let key = KeyPair::from_pem(&Ca::key(&second).unwrap()).unwrap();
         let chain = root.sign_authority(&asked(&key), "two").unwrap();
@@ -311,12 +314,12 @@ mod tests {
             let (_, read) = X509Certificate::from_der(&chain[0]).unwrap();
             let end = SystemTime::from(read.validity().not_after.to_datetime());
             assert!(end > now + 18 * YEAR);
-            // What the CA signed before is believed by it.
+            // Certificates issued by the CA verify against its renewed certificate.
             let member = KeyPair::generate().unwrap();
             let leaf = ca.sign(&asked(&member), Role::Agent, "a").unwrap().remove(0);
             believes(&new, &leaf.into());
         }
-        // And the second one by the renewed root.
+        // Certificates issued by the intermediate CA verify against the renewed root.
         let renewed = root.renewal(now + 9 * YEAR).unwrap().expect("it is due").remove(0);
         let member = KeyPair::generate().unwrap();
         let mut chain = second.sign(&asked(&member), Role::Agent, "a").unwrap();

@@ -33,20 +33,20 @@ use crate::leadership::Leadership;
 use crate::replica::{ProposeError, Replica};
 use crate::{auth, oidc};
 
-/// Longest secret that is looked at, bytes.
+/// Maximum length of a join token's secret.
 const SECRET_BYTES_MAX: usize = 128;
 
-/// Of a token's name that nobody knows, how much is logged.
+/// Maximum number of characters of a client-supplied token ID that are logged.
 const TOKEN_LOGGED_CHARS: usize = 16;
 
-/// Lets members in, and keeps them.
+/// Implements the `Join` gRPC service.
 #[derive(Debug)]
 pub(crate) struct JoinService {
     replica: Replica,
     leadership: Leadership,
     secured: Secured,
     limiter: Limiter,
-    /// The same for identity tokens.
+    /// Counts rejected identity tokens. `limiter` counts rejected join tokens.
     refused: Limiter,
 }
 
@@ -70,7 +70,7 @@ impl JoinService {
         if auth::is_reserved(&request.name) {
             return Err(invalid("the name `local` is reserved"));
         }
-        // The leader alone knows every token that was made. Another one says who leads.
+        // Only the leader is sure to know every token. A follower responds with a leader hint.
         self.leadership.term()?;
         self.replica.read_barrier().await?;
         let secret = hash(request.secret.as_bytes());
@@ -127,7 +127,7 @@ impl JoinService {
         self.answer(credentials, &asked, role, &name, authority)
     }
 
-    /// The certificate for an identity token, or why there is none.
+    /// Issues a guest certificate for an identity token. The error is the reason for rejection.
     fn admit_guest(
         &self,
         credentials: &Credentials,
@@ -148,7 +148,8 @@ impl JoinService {
             .map_err(why)
     }
 
-    /// Where the request came from, unless too many tokens from there failed.
+    /// Returns the request's source address, or an error if that address has failed to join too
+    /// often.
     fn may_try<T>(&self, request: &Request<T>) -> Result<IpAddr, Status> {
         let address = address_of(request);
         match self.limiter.may_try(address) {
@@ -159,8 +160,8 @@ impl JoinService {
         }
     }
 
-    /// What the token makes of its holder. Looked at before anything is proposed, so that
-    /// who guesses writes no log.
+    /// Validates a join token and returns the role that it grants. This runs before any proposal,
+    /// so guessing tokens cannot grow the Raft log.
     fn role_of(&self, id: &str, secret: &[u8; 32]) -> Result<Role, Status> {
         let state = self.replica.view();
         let token = state.token(id);
@@ -180,7 +181,8 @@ impl JoinService {
         }
     }
 
-    /// A coordinator brings the key of its CA; others must not.
+    /// Returns the signing request for a joining coordinator's CA. Coordinators must send this
+    /// request, and other roles must not.
     fn requested_authority(
         &self,
         role: Role,
@@ -210,7 +212,8 @@ impl JoinService {
         }
     }
 
-    /// The CA of a coordinator, known to all before it signs anything.
+    /// Signs a joining coordinator's CA and commits it to the state, so that the farm trusts the CA
+    /// before it signs anything.
     async fn certify(
         &self,
         credentials: &Credentials,
@@ -262,12 +265,13 @@ impl Join for JoinService {
     async fn join(&self, request: Request<v1::JoinRequest>) -> Answer<v1::Credentials> {
         let address = self.may_try(&request)?;
         let request = request.into_inner();
-        // Whoever it is may have written a book there, or the whole token.
+        // Truncate the ID for logging, because the caller may have sent very long text or the whole
+        // token with its secret.
         let token: String = request.token_id.chars().take(TOKEN_LOGGED_CHARS).collect();
         match self.admit(request).await {
             Ok(answer) => Ok(Response::new(answer)),
             Err(status) => {
-                // Who asked the wrong replica has done nothing wrong.
+                // Contacting a follower is not a failed attempt.
                 if status.code() != tonic::Code::Unavailable {
                     self.limiter.failed(address);
                     tracing::warn!(token, %address, why = status.message(), "join refused");
@@ -282,14 +286,16 @@ impl Join for JoinService {
         const NOBODY: &str = "the identity token was not accepted: an admin can find the reason \
              in the coordinator's log";
         let (address, credentials) = (address_of(&request), self.secured.required()?);
-        // Nobody guesses a signature, and many repositories share a runner's address: who fails often
-        // troubles neither the leader nor the log, and shuts nobody out.
+        // Signatures cannot be guessed, and many repositories share one runner's address. A
+        // rate-limited address can therefore still use a valid token. Its invalid tokens are
+        // rejected locally, without a read barrier or a log message.
         if !self.refused.may_try(address)
             && self.admit_guest(credentials, request.get_ref()).is_err()
         {
             return Err(Status::permission_denied(NOBODY));
         }
-        // An issuer that was removed lets nobody in by a replica that is behind.
+        // Catch up with the leader, so that a lagging replica does not accept tokens from a removed
+        // issuer.
         self.replica.read_barrier_anywhere().await?;
         self.admit_guest(credentials, request.get_ref()).map(Response::new).map_err(|why| {
             self.refused.failed(address);
@@ -314,7 +320,8 @@ impl Join for JoinService {
         let (role, name) = (caller.role, caller.id.as_str());
         let key = asked.key.0;
         self.leadership.term()?;
-        // Whoever led when the call began may not have known.
+        // Check again, because the middleware skips this check if the replica was not yet the
+        // leader.
         let now = Timestamp::from_ms(now_ms());
         if shown.not_after <= now && !auth::may_return(&self.replica.view(), shown, now) {
             return Err(expired(role, name));
@@ -326,8 +333,8 @@ impl Join for JoinService {
 
     async fn get_bundle(&self, _: Request<v1::GetBundleRequest>) -> Answer<v1::Bundle> {
         let credentials = self.secured.required()?;
-        // Whoever is told of too few CAs believes nobody else any more. A replica that has
-        // just joined, or was away, does not know them all.
+        // Catch up first. A new or lagging replica may not know every CA, and an incomplete bundle
+        // would make the caller distrust valid members.
         self.replica.read_barrier_anywhere().await?;
         Ok(Response::new(credentials.bundle(&self.replica.view())))
     }
@@ -342,7 +349,7 @@ fn read(csr: &[u8]) -> Result<Asked, Status> {
     Asked::read(csr).map_err(|error| invalid(format!("invalid `csr`: {error}")))
 }
 
-/// SHA-256. Enough for a secret that nobody can guess.
+/// Hashes a token secret with plain SHA-256, which is sufficient because the secret is random.
 pub(super) fn hash(bytes: &[u8]) -> [u8; 32] {
     digest_of(DigestFunction::Sha256, bytes).hash
 }

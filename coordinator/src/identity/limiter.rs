@@ -1,4 +1,4 @@
-//! Tries that failed, by where they came from.
+//! Rate-limits failed join attempts by source address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,19 +8,21 @@ use parking_lot::Mutex;
 use steading_proto::block;
 use tokio::time::Instant;
 
-/// Failed tries of one address within [`WINDOW`]; after them it is refused unheard.
+/// Number of failures allowed per address within [`WINDOW`]. Further attempts are rejected without
+/// being checked.
 const FAILURES_MAX: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(60);
-/// Addresses that are remembered, an IPv6 network as one. Where more fail, those that did
-/// not are heard all the same: nobody guesses a token, and they must not be kept out.
+/// Maximum number of tracked addresses; an IPv6 network counts as one address. When the table is
+/// full, untracked addresses are still allowed, because tokens cannot be guessed and legitimate
+/// callers must not be locked out.
 const ADDRESSES_MAX: usize = 4_096;
 
-/// Slows down who guesses.
+/// Counts recent failures for each address, to slow down token guessing.
 #[derive(Debug, Default)]
 pub(super) struct Limiter(Mutex<BTreeMap<IpAddr, (Instant, u32)>>);
 
 impl Limiter {
-    /// Whether this address may try.
+    /// Whether `address` is below the failure limit.
     pub(super) fn may_try(&self, address: IpAddr) -> bool {
         let mut failed = self.0.lock();
         if failed.len() >= ADDRESSES_MAX {
@@ -30,7 +32,7 @@ impl Limiter {
         known.is_none_or(|(since, failures)| since.elapsed() >= WINDOW || *failures < FAILURES_MAX)
     }
 
-    /// A try from this address failed.
+    /// Records a failed attempt from `address`.
     pub(super) fn failed(&self, address: IpAddr) {
         let mut failed = self.0.lock();
         let address = block(address);
@@ -73,7 +75,7 @@ mod tests {
             limiter.failed(v6((0x2001_0db8_0000_0000_u128 + u128::from(number)) << 64));
         }
         assert!(limiter.may_try(IpAddr::from([10, 0, 0, 1])));
-        // All addresses of a network are one.
+        // All addresses of one IPv6 network share a counter.
         let of_network = |host: u128| v6((0x2001_0db8_ffff_0000_u128 << 64) + host);
         let limiter = Limiter::default();
         for host in 0..u128::from(FAILURES_MAX) {

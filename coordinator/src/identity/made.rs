@@ -1,4 +1,4 @@
-//! How join tokens are made, and when they end.
+//! Creates join tokens, and revokes them when they expire.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,13 +13,14 @@ use super::Credentials;
 use super::join::{hash, internal};
 use crate::replica::Replica;
 
-/// Bytes of a token's name.
+/// Number of random bytes in a token ID.
 const ID_BYTES: usize = 6;
 
-/// Where the clock is right, the log ends a token before that: who comes late is then told so.
+/// Extra time before the leader revokes an expired token. With a correct clock, the state machine
+/// expires the token first, and a late caller gets a specific "expired" error.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// What a token shall be good for.
+/// The parameters of a new join token.
 #[derive(Debug)]
 pub(crate) struct Wanted {
     pub(crate) role: Role,
@@ -27,16 +28,16 @@ pub(crate) struct Wanted {
     pub(crate) name: String,
     pub(crate) uses: u32,
     pub(crate) ttl_ms: u64,
-    /// Who wants it.
+    /// The principal that creates the token.
     pub(crate) by: Principal,
 }
 
 impl Credentials {
-    /// Makes one, which the farm knows when this returns.
+    /// Creates a join token and commits it to the state.
     ///
     /// # Errors
     ///
-    /// This replica does not lead, or there is no room for more.
+    /// This replica is not the leader, or the farm has too many tokens.
     pub(crate) async fn make_token(
         &self,
         replica: &Replica,
@@ -58,19 +59,24 @@ impl Credentials {
     }
 }
 
-/// When a token would be redeemed that is shown now. The state's own time stands still on an idle farm,
-/// and stays ahead after a clock that was.
+/// Returns the time against which a token redeemed now would be checked. This is the later of the
+/// wall clock and the state's clock, which stops on an idle farm and stays ahead after a leader's
+/// clock was too fast.
 pub(crate) fn token_time(state: &State) -> Timestamp {
     state.now().max(Timestamp::from_ms(now_ms()))
 }
 
-/// When tokens end by the leader's steady clock. The log's time stands still after a clock that was ahead,
-/// and would end none; so each is given what it had left when this leader first saw it.
+/// Token deadlines on the leader's monotonic clock.
+///
+/// After a leader's clock was ahead, the state's clock stands still until real time catches up, so
+/// tokens would not expire. Each token therefore gets the lifetime that it had left when this
+/// leader first saw it.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines(BTreeMap<String, Instant>);
 
 impl Deadlines {
-    /// Revokes those whose time is over. What fails is tried again by the next call.
+    /// Revokes the tokens whose deadline has passed. A failed revocation is retried on the next
+    /// call.
     pub(super) async fn keep(&mut self, replica: &Replica) {
         if !replica.standing().borrow().leads {
             return self.0.clear();
@@ -88,7 +94,8 @@ impl Deadlines {
         }
     }
 
-    /// Those whose time is over, though the log would take them at `log`.
+    /// Returns the IDs of the tokens that are past their deadline but still valid at the state's
+    /// time `log`.
     fn over(&mut self, state: &State, log: Timestamp, now: Instant) -> Vec<String> {
         let live = state.tokens().filter(|token| token.expires > log).map(|token| {
             let left = Duration::from_millis(token.expires.since_ms(log));

@@ -41,29 +41,31 @@ pub(crate) use join::JoinService;
 pub(crate) use made::{Wanted, token_time};
 pub(crate) use service::IdentitiesService;
 
-/// Folder of the CA in the data directory.
+/// Subdirectory of the data directory that holds the CA.
 pub(crate) const CA_DIR: &str = "ca";
-/// Folder of the coordinator's own key and certificate.
+/// Subdirectory of the data directory that holds the coordinator's own key and certificate.
 pub(crate) const IDENTITY_DIR: &str = "identity";
 
-/// How often denied members are cut off, and a CA that was renewed or retired is taken over.
+/// How often to disconnect denied members and to pick up renewed or retired CAs.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// The coordinator's CA and certificate, once it is to be reached over mTLS. Clones share.
+/// The coordinator's credentials, which are set only if the coordinator listens with mTLS. Clones
+/// share the value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Secured(Arc<OnceLock<Credentials>>);
 
-/// Who the coordinator is.
+/// The coordinator's CA and its own TLS identity.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     ca: ArcSwap<Ca>,
-    /// Where the CA is kept; none where the operator gave it, who renews it as well.
+    /// The CA's directory. `None` if the operator supplied the CA, in which case the operator also
+    /// renews it.
     ca_dir: Option<PathBuf>,
     storage_id: String,
     pub(crate) identity: Arc<Identity>,
 }
 
-/// Which replica a data directory is.
+/// The fields of the node file that identify the data directory's replica.
 #[derive(Debug, serde::Deserialize)]
 struct Node {
     cluster_id: String,
@@ -71,37 +73,37 @@ struct Node {
 }
 
 impl Secured {
-    /// The credentials, if the coordinator has any.
+    /// Returns the credentials, or `None` if the coordinator does not use mTLS.
     pub(crate) fn get(&self) -> Option<&Credentials> {
         self.0.get()
     }
 
-    /// What strangers know the farm by.
+    /// Returns the CA key hash with which joining members authenticate the farm.
     ///
     /// # Errors
     ///
-    /// FAILED_PRECONDITION where the coordinator listens on its machine only.
+    /// FAILED_PRECONDITION if the coordinator accepts only local connections.
     pub(crate) fn pin(&self, state: &State) -> Result<SpkiHash, tonic::Status> {
         self.required()?.pin(state).map_err(join::internal)
     }
 
-    /// For a call that cannot be answered without them.
+    /// Returns the credentials, or FAILED_PRECONDITION if the coordinator has none.
     fn required(&self) -> Result<&Credentials, tonic::Status> {
         let why = "this coordinator accepts only local connections: start it with --listen \
              https://HOST:PORT";
         self.get().ok_or_else(|| tonic::Status::failed_precondition(why))
     }
 
-    /// Opens the credentials in the data directory, making what is missing. Blocks.
+    /// Loads the credentials from the data directory, and creates any that are missing. Blocks.
     ///
     /// # Errors
     ///
-    /// What is there cannot be used, or nothing can be written.
+    /// The existing files are invalid, or the directory is not writable.
     pub(crate) fn open(&self, data_dir: &Path, given: Option<&GivenCa>) -> anyhow::Result<()> {
         if self.0.get().is_none() {
             let opened = Credentials::open(data_dir, given)
                 .context("cannot load the coordinator's identity")?;
-            // Whoever was first made the same of the same files.
+            // If another thread won the race, it loaded the same credentials from the same files.
             let _ = self.0.set(opened);
         }
         Ok(())
@@ -125,12 +127,13 @@ impl Credentials {
         Ok(Self { ca: ArcSwap::from_pointee(ca), ca_dir, storage_id: node.storage_id, identity })
     }
 
-    /// Keeps the certificate fresh, the CAs those of the state, denied members out and tokens
-    /// to their time, until `stop`.
+    /// Runs the periodic certificate tasks until `stop` is cancelled. They renew this coordinator's
+    /// certificate, sync the trusted CAs with the state, disconnect denied members and expire join
+    /// tokens.
     ///
     /// # Errors
     ///
-    /// None: what fails is tried again.
+    /// Never fails. A failed task is retried on the next tick.
     pub(crate) async fn keep(
         secured: Secured,
         replica: Replica,
@@ -145,7 +148,8 @@ impl Credentials {
             let due = async {
                 tokio::select! {
                     _ = ticks.tick() => (),
-                    // Nobody hears a new coordinator before its CA is believed, and it may be a voter by then.
+                    // React to a new CA immediately. The new coordinator may already be a voter,
+                    // but its connections are rejected until its CA is trusted.
                     Ok(_) = changes.wait_for(|_| replica.view().authorities().count() != cas) => (),
                 }
             };
@@ -162,11 +166,12 @@ impl Credentials {
                 credentials.announce(&replica).await;
             }
             if known.is_none() {
-                // A new root, or a state that is still to come: whoever joined believes
-                // those whom it was told of, or it would hear of no state.
+                // This CA is a new root, or the state has not been replicated here yet. A joining
+                // coordinator must keep the trust bundle from its join response, or it could never
+                // receive the state.
                 continue;
             }
-            // The leader alone can tell the others of it.
+            // Only the leader can propose the renewed CA certificate.
             if replica.standing().borrow().leads
                 && let Err(error) = credentials.renew_authority(SystemTime::now())
             {
@@ -187,8 +192,8 @@ impl Credentials {
         }
     }
 
-    /// Makes the CA known. Only the leader can, and a CA that was certified by another
-    /// coordinator is known already.
+    /// Proposes this coordinator's CA as a trust anchor. This succeeds only on the leader. A CA
+    /// that another coordinator signed is already in the state.
     async fn announce(&self, replica: &Replica) {
         let ca = self.ca.load_full();
         let chain: Vec<Vec<u8>> = ca.chain().iter().map(|one| one.to_vec()).collect();
@@ -197,7 +202,7 @@ impl Credentials {
         }
     }
 
-    /// The CAs to believe, this coordinator's own among them.
+    /// Returns the trust bundle, which includes this coordinator's own CA.
     pub(crate) fn bundle(&self, state: &State) -> v1::Bundle {
         let (mut anchors, mut retired) = (Vec::new(), Vec::new());
         for authority in state.authorities() {
@@ -212,7 +217,7 @@ impl Credentials {
         if state.authority(&self.storage_id).is_none() {
             anchors.push(self.ca.load().chain()[0].to_vec());
         }
-        // One CA for several coordinators, of which one left.
+        // Several coordinators may share one CA, which stays trusted when one of them leaves.
         retired.retain(|certificate| !anchors.contains(certificate));
         let bytes = |list: Vec<Vec<u8>>| list.into_iter().map(Into::into).collect();
         v1::Bundle { anchors: bytes(anchors), retired: bytes(retired) }
@@ -221,7 +226,8 @@ impl Credentials {
     fn believe(&self, bundle: &v1::Bundle) -> anyhow::Result<()> {
         let (anchors, retired) = (to_pem(&bundle.anchors), to_pem(&bundle.retired));
         if anchors.is_empty() {
-            // Retired and forgotten: nobody is believed any more, which no file can say.
+            // The bundle file cannot represent an empty set of anchors, so keep the previous
+            // bundle.
             return Ok(());
         }
         IdentityFiles::replace_bundle(self.identity.dir(), &anchors, &retired)?;
@@ -237,9 +243,11 @@ impl Credentials {
         Ok(())
     }
 
-    /// Makes the CA's certificate anew where it will soon be over. It is stored first, and
-    /// announced by whoever finds that the state has another one: a crash in between
-    /// changes nothing, for both are of one name and key.
+    /// Renews the CA certificate if it expires soon.
+    ///
+    /// The certificate is stored here, and `maintain` later announces it because it differs from
+    /// the state. A crash in between is harmless, because both certificates have the same name and
+    /// key.
     fn renew_authority(&self, now: SystemTime) -> anyhow::Result<()> {
         let Some(dir) = &self.ca_dir else { return Ok(()) };
         let Some(chain) = self.ca.load().renewal(now)? else { return Ok(()) };
@@ -251,8 +259,8 @@ impl Credentials {
         Ok(self.identity.reload()?)
     }
 
-    /// The key of the nearest CA that is above all that are believed: by it a joiner
-    /// knows the farm, whichever replica answers.
+    /// Returns the key hash of the nearest common ancestor of all trusted CAs. A joining member can
+    /// use this hash to authenticate any replica.
     fn pin(&self, state: &State) -> anyhow::Result<SpkiHash> {
         let keys = |chain: &mut dyn Iterator<Item = &[u8]>| -> anyhow::Result<Vec<SpkiHash>> {
             chain.map(|der| Ok(SpkiHash::of(&CertificateDer::from(der))?)).collect()
@@ -271,8 +279,8 @@ impl Credentials {
     }
 }
 
-/// Signs the coordinator's own certificate where it is missing, due, another CA's, or of
-/// a cluster that is no more.
+/// Issues the coordinator's own certificate if the existing one is missing, due for renewal, signed
+/// by another CA, or issued for another cluster.
 fn issue(ca: &Ca, dir: &Path, cluster: &str, storage_id: &str) -> anyhow::Result<()> {
     let made = KeyPair::generate()?;
     let key = IdentityFiles::key_or(dir, || made.serialize_pem())?;
@@ -303,13 +311,15 @@ fn add_authority(storage_id: &str, chain: Vec<Vec<u8>>) -> Proposal {
     }
 }
 
-/// Gets credentials for a coordinator that joins: makes its keys in the data directory,
-/// redeems a token of the role coordinator, and keeps certificate and CA certificate
-/// there. The cluster's name is in the identity. May be repeated with the same token.
+/// Obtains credentials for a joining coordinator.
+///
+/// Generates keys in the data directory, redeems a coordinator join token, and stores the resulting
+/// certificate and CA certificate. The returned identity contains the cluster ID. The call can be
+/// repeated with the same token.
 ///
 /// # Errors
 ///
-/// The token is refused, no coordinator can be reached, or nothing can be written.
+/// The token is rejected, no coordinator is reachable, or the directory is not writable.
 pub async fn join_cluster(
     data_dir: &Path,
     storage_id: &str,

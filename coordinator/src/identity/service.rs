@@ -1,4 +1,4 @@
-//! The `Identities` service: tokens, and who is denied.
+//! The `Identities` gRPC service, with which admins manage join tokens and the deny list.
 
 use steading_core::{Denial, Proposal, Rejection, Token, serial_subject, subject};
 use steading_model::limits::{TOKEN_MS_MAX, TOKEN_USES_MAX};
@@ -12,10 +12,10 @@ use crate::answer::{Answer, invalid, refused};
 use crate::auth;
 use crate::replica::{ProposeError, Replica};
 
-/// How a certificate is named by its serial number.
+/// Prefix of a subject that identifies a certificate by its serial number.
 const SERIAL: &str = "serial:";
 
-/// What admins say of members.
+/// Implements the `Identities` gRPC service.
 #[derive(Debug)]
 pub(crate) struct IdentitiesService {
     pub(crate) replica: Replica,
@@ -145,7 +145,9 @@ impl IdentitiesService {
         Some(credentials.identity.current().certified.id.cluster().to_owned())
     }
 
-    /// People know a coordinator by its number, and its certificate names its directory. None: there is no such number.
+    /// Translates `coordinator/NUMBER`, which users type, to the `coordinator/STORAGE_ID` in the
+    /// certificate. Other subjects are returned unchanged. Returns `None` if no coordinator has
+    /// that number.
     async fn as_certified(&self, text: &str) -> Result<Option<String>, Status> {
         let role = Role::Coordinator;
         let number = text.strip_prefix(&format!("{role}/")).and_then(|it| it.parse().ok());
@@ -154,9 +156,10 @@ impl IdentitiesService {
         Ok(state.replica(number).map(|row| format!("{role}/{}", row.storage_id)))
     }
 
-    /// Whether a denial does what is meant by it.
+    /// Rejects a denial that is probably a mistake: an active coordinator, a wrong role or an
+    /// unknown name.
     fn check_denial(&self, text: &str, certified: &str) -> Result<(), Status> {
-        // Which certificates there are nobody keeps.
+        // Serial numbers cannot be checked, because issued certificates are not recorded.
         if text.starts_with(SERIAL) {
             return Ok(());
         }
@@ -195,7 +198,7 @@ impl IdentitiesService {
         }
     }
 
-    /// How the state names a subject.
+    /// Converts a subject to its key in the state's deny list.
     fn key(&self, text: &str) -> Result<String, Status> {
         if let Some(serial) = text.strip_prefix(SERIAL) {
             let digits = !serial.is_empty() && serial.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -209,9 +212,9 @@ impl IdentitiesService {
         self.member(text).map(|id| subject(id.role(), id.id()))
     }
 
-    /// Reads a member's whole name, or `ROLE/NAME`, which is of this cluster.
+    /// Parses a full SPIFFE ID, or `ROLE/NAME` as a member of this cluster.
     fn member(&self, text: &str) -> Result<SpiffeId, Status> {
-        // Without TLS the cluster has no name, and any will do.
+        // Without TLS the cluster has no name, so use a placeholder.
         let own = format!("spiffe://{}/{text}", self.cluster().as_deref().unwrap_or("any"));
         let whole = if text.contains("://") { text } else { &own };
         let id: SpiffeId = whole.parse().map_err(|error| {

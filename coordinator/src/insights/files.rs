@@ -1,4 +1,5 @@
-//! Files of a run: the lines of its source that annotations are about, and what is in its artifacts.
+//! Reads files for a run: the source lines that its annotations refer to, and the contents of its
+//! artifacts.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -16,14 +17,16 @@ use crate::intake::documents::unless_gone;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
-/// Annotations of an answer, and results that are read for them: those of failed jobs first.
+/// Maximum number of annotations per response. They come from at most `RESULTS_MAX` results, failed
+/// jobs first.
 const ANNOTATIONS_MAX: usize = 50;
 const RESULTS_MAX: usize = 50;
-/// Lines of the source on each side, and the bytes of each; and of a file that is looked into.
+/// Number of source lines shown on each side of an annotation. The next constants limit the bytes
+/// per line and the size of the source file.
 const AROUND: u32 = 2;
 const LINE_BYTES_MAX: usize = 300;
 const SOURCE_BYTES_MAX: u64 = 4 << 20;
-/// Of an artifact at once.
+/// Maximum number of entries in an artifact's directory listing.
 const ENTRIES_MAX: usize = 1_000;
 const PART_BYTES_MAX: u64 = 1 << 20;
 
@@ -33,7 +36,8 @@ enum Found {
 }
 
 impl Insights {
-    /// `of`: no job for all; no attempt for the last.
+    /// Lists a run's annotations. In `of`, a job ID of 0 selects all jobs, and an attempt of 0
+    /// selects the latest attempt.
     pub(crate) fn annotations(
         &self,
         state: &State,
@@ -71,7 +75,7 @@ impl Insights {
                     }),
             );
             all.sort_by_key(rank);
-            // The legs of a matrix say the same.
+            // Remove duplicates, because the jobs of a matrix often report the same annotation.
             let mut seen = std::collections::HashSet::new();
             all.retain(|it| seen.insert((it.file.clone(), it.line, it.message.clone())));
             all.truncate(ANNOTATIONS_MAX);
@@ -149,7 +153,7 @@ impl Insights {
     }
 }
 
-/// Through no link.
+/// Looks up `path` in the tree `root`. Symbolic links are not followed.
 fn find(front: &Front, root: Digest, path: &str) -> Result<Option<Found>, Status> {
     let folder = |digest: Digest| {
         let bytes = if digest.size <= SOURCE_BYTES_MAX * 8 {

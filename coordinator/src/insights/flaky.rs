@@ -1,8 +1,11 @@
-//! Tests over the history of a ref: which fail, which are slow, and which cannot be believed.
+//! Reports the failing, slow and flaky tests in a ref's recent runs.
 //!
-//! A test is its workflow, its job's key, its suite and its name: it may move between legs. In a run it has failed if it
-//! did in any leg, so one that always fails on one system is broken, and not flaky: that it passed in the others
-//! says nothing in a run where that leg left no report. Legs of a job's callers are legs of the job.
+//! A test is identified by its workflow, job key, suite and name, so it may move between the jobs
+//! of a matrix. Matrix jobs of a calling workflow count as matrix jobs of the called job.
+//!
+//! A test fails in a run if it fails in any matrix job. A test that always fails on one platform is
+//! therefore broken, not flaky. If the job for that platform left no report, the test's passes in
+//! that run are ignored.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,28 +22,29 @@ use super::{Ended, Insights, full_ref, runs_of};
 use crate::events::speaks_for_its_ref;
 use crate::intake::documents::unless_gone;
 
-/// A history has so many runs with tests, and bytes in their lists; and so many runs and results are looked at for it.
+/// Maximum number of runs with tests in a history. The next constants limit the bytes of their test
+/// lists, and the runs and results that are examined.
 const HISTORY_MAX: usize = 30;
 const BYTES_MAX: u64 = 32 << 20;
 const RUNS_MAX: usize = 2_000;
 const RESULTS_MAX: usize = 20_000;
 const LISTED_MAX: usize = 50;
-/// For how long a run's report is told again, milliseconds.
+/// How long a run's test report is cached, in milliseconds.
 const REPORT_MS: u64 = 20_000;
-/// For `steading/split`: the runs whose times count, and the bytes of their lists.
+/// Number of runs whose test durations `steading/split` uses.
 const RECORDED_RUNS: usize = 3;
 const RECORDED_BYTES_MAX: u64 = 32 << 20;
 
-/// A run with tests.
+/// A run that reported tests.
 struct Tested<'a> {
     run: &'a Run,
     source: Option<Digest>,
     attempts: Vec<(Ended<'a>, Arc<[TestCase]>)>,
-    /// The names of its jobs that have not succeeded, and have no report.
+    /// The names of the run's jobs that did not succeed and have no test report.
     silent: BTreeSet<&'a str>,
 }
 
-/// A test in one run.
+/// One test's outcome in one run.
 #[derive(Clone, Copy)]
 struct Seen<'a> {
     of: &'a Tested<'a>,
@@ -52,7 +56,8 @@ struct Seen<'a> {
 
 impl Insights {
     pub(crate) fn tests_of_run(&self, state: &State, run: &Run) -> Result<v1::TestReport, Status> {
-        // Its view asks every few seconds; and runs before it may still end.
+        // Cache the report, because the run's page refreshes every few seconds. Entries expire
+        // because earlier runs may still finish and change the history.
         let key = (run.id, run.version, steading_base::now_ms() / REPORT_MS);
         if let Some(known) = self.reports.get(&key) {
             return Ok(known);
@@ -82,7 +87,7 @@ impl Insights {
         project: &Project,
         name: &str,
     ) -> Result<v1::TestReport, Status> {
-        // Some legs of one that goes on, or was cut short, say nothing of the suite.
+        // Skip unfinished and cancelled runs, which may cover only part of the test suite.
         let is_whole =
             |run: &&Run| run.has_ended() && run.cancel.is_none() && speaks_for_its_ref(state, run);
         let runs = || runs_of(state, project.name.as_str(), u64::MAX).filter(is_whole);
@@ -108,9 +113,11 @@ impl Insights {
         Ok(report(&[], refs.into_iter().next().unwrap_or_default()))
     }
 
-    /// The lists of the job's tests in the last runs of its workflow that had some.
+    /// Returns the digests of this job's test lists from the workflow's most recent runs that have
+    /// any.
     pub(crate) fn recorded_tests(&self, state: &State, job: &Job) -> Result<Vec<String>, Status> {
-        // The lists have what failed tests said in runs with secrets.
+        // Untrusted runs get nothing, because the lists contain failure messages from runs with
+        // secrets.
         let Some(own) =
             state.run(job.run).map(|it| &it.definition).filter(|it| it.trust() != Trust::Foreign)
         else {
@@ -143,7 +150,10 @@ impl Insights {
         Ok(found)
     }
 
-    /// Newest first. A part of a pipeline may lack the leg in which a test fails, and is there only as the run `asked` for, alone.
+    /// Loads the runs of `git_ref` that reported tests, newest first.
+    ///
+    /// A partial run may omit the job in which a test fails, so it is included only if it is the
+    /// `asked` run.
     fn history<'a>(
         &self,
         state: &'a State,
@@ -161,7 +171,7 @@ impl Insights {
             }
             let (space, mut attempts) = (run.definition.space(), Vec::new());
             let documents = self.documents.of(space);
-            // Where not all fit, those with failures do.
+            // If not all test lists fit, load the lists with failures first.
             let mut ended = self.ended(state, run, |_| true)?;
             if ended.iter().filter_map(list_of).map(|it| it.size).fold(bytes, u64::saturating_add)
                 > BYTES_MAX
@@ -225,7 +235,7 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
     let (mut tests, mut newest) = (HashMap::<_, Vec<Seen<'_>>>::new(), BTreeMap::new());
     for of in history.iter().rev() {
         newest.insert(&of.run.definition.file, of.run.id);
-        // Of each job what its last attempt with the test says.
+        // For each job, use the test's outcome in the last attempt that ran the test.
         let mut legs = HashMap::<_, Seen<'_>>::new();
         for (it, case) in
             of.attempts.iter().flat_map(|(it, cases)| cases.iter().map(move |case| (it, case)))
@@ -244,7 +254,8 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
                 },
             );
         }
-        // What failed and is gone when its job passes, or is skipped, was no test, but a file that could not be loaded, say.
+        // Drop a failure that is absent once a later attempt passes or is skipped. It was not a
+        // real test, but for example a file that could not be loaded.
         legs.retain(|_, it| {
             let has_passed =
                 |job| ended_as(job, Conclusion::Success) || ended_as(job, Conclusion::Skipped);
@@ -298,7 +309,7 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
     }
 }
 
-/// `all`: oldest first.
+/// Summarizes one test's outcomes, given oldest first.
 fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
     let letters = |all: &[Seen<'_>]| {
         String::from_iter(all.iter().map(|it| match (it.failed, it.rerun) {
@@ -338,8 +349,11 @@ fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
     }
 }
 
-/// Why, if it is. `is_torn`: it passed and failed on the same source. One that a commit broke fails until another one
-/// mends it; it is rare that this happens twice within one run each.
+/// Returns why a test is considered flaky, or an empty string. `mixed_on_same_source` means that
+/// the test both passed and failed on the same source.
+///
+/// A test that a commit breaks keeps failing until another commit fixes it. Two separate failures
+/// that each last one run are therefore more likely flakiness.
 fn flaky(history: &str, is_torn: bool) -> String {
     let streaks = Vec::from_iter(history.split(['.', 'R']).filter(|it| !it.is_empty()));
     if history.contains('R') {

@@ -1,7 +1,9 @@
-//! What can be learnt from the runs that are kept. Nothing here is stored for its own sake: it is read from the state and
-//! from what attempts left, so any leader knows it, and it goes with its runs. Each answer looks at a bounded number.
+//! Analyses of the retained runs: timelines, test history, annotations and log search.
 //!
-//! All methods but [`Insights::work`] block.
+//! Everything is derived from the state and from job results. Any leader can therefore serve it,
+//! and it disappears when its runs are deleted. Each query examines a bounded number of runs.
+//!
+//! All queries block, so call them through [`Insights::work`].
 
 mod files;
 mod flaky;
@@ -25,39 +27,40 @@ use crate::intake::documents::{Documents, Facts, unless_gone};
 use crate::waited::Waited;
 pub(crate) use timeline::{cached_step, kind_word};
 
-/// What is remembered of results, and of lists of tests; about so many bytes.
+/// Approximate size of the cache of job results, in bytes.
 const LEFT_BYTES_MAX: usize = 32 << 20;
 const CASES_BYTES_MAX: usize = 32 << 20;
 const REPORTS_MAX: usize = 32;
-/// Questions that are worked on at once, and searches besides.
+/// Maximum number of concurrent queries. Log searches have their own limit.
 const AT_ONCE: usize = 4;
 const SEARCHES_AT_ONCE: usize = 2;
 
-/// By space, for it is an agent that names them.
+/// A cache of parsed blobs. The key includes the cache namespace, because an agent could name
+/// another project's digest.
 type Remembered<T> = Arc<Cache<(Space, Digest), Arc<T>>>;
 
-/// Clones share it.
+/// Runs queries over retained runs. Clones share the caches and concurrency limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Insights {
     documents: Arc<Documents>,
     pub(crate) waited: Waited,
-    /// Where the indexes of logs are.
+    /// The directory of the log search indexes.
     dir: PathBuf,
     left: Remembered<Left>,
     cases: Remembered<[TestCase]>,
-    /// By run, its version, and the time.
+    /// Test reports, keyed by run, run version and time bucket.
     reports: Arc<Cache<(RunId, u64, u64), v1::TestReport>>,
     seats: Arc<Semaphore>,
     searches: Arc<Semaphore>,
 }
 
-/// An attempt's result without its long texts.
+/// An attempt's result without its long texts, for caching.
 #[derive(Debug, Default)]
 struct Left {
     result: JobResult,
     annotations: u32,
     has_summary: bool,
-    /// The store has it no more, so that all else is empty.
+    /// The result is missing from the store, so all other fields are empty.
     is_lost: bool,
 }
 
@@ -70,7 +73,8 @@ struct Ended<'a> {
 }
 
 impl Ended<'_> {
-    /// None is, of a job that has not begun since a retry.
+    /// Whether this is the job's current attempt. Always false for a job that has not started since
+    /// a retry.
     fn is_last(&self) -> bool {
         self.attempt == self.job.attempts && self.job.has_begun()
     }
@@ -98,12 +102,12 @@ impl Insights {
         }
     }
 
-    /// The same, with seats of its own: who searches holds up nothing else.
+    /// A clone that uses the search concurrency limit, so that searches cannot delay other queries.
     pub(crate) fn apart(&self) -> Self {
         Self { seats: Arc::clone(&self.searches), ..self.clone() }
     }
 
-    /// Does it on a thread that may block, when it is its turn.
+    /// Waits for a permit, then runs `work` on a blocking thread.
     pub(crate) async fn work<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Status> + Send + 'static,
@@ -116,7 +120,8 @@ impl Insights {
         .await?
     }
 
-    /// By job and attempt. One whose result is lost left nothing.
+    /// Loads the results of the matching jobs' attempts, ordered by job and attempt. A lost result
+    /// is returned as empty.
     fn ended<'a>(
         &self,
         state: &'a State,
@@ -139,14 +144,14 @@ impl Insights {
             self.documents.of(space),
             Vec::from_iter(all.iter().filter(|it| it.3.is_none()).map(|it| it.2)),
         );
-        // From a bucket they come side by side.
+        // Prefetch the uncached results from the object store in parallel.
         let _here = match unknown.len() {
             0 | 1 => None,
             _ => Handle::current()
                 .block_on(documents.front().bring(DigestFunction::Blake3, &unknown))?,
         };
         let read = |digest: Digest| {
-            // That is not remembered: it may be put back.
+            // Do not cache a missing result, because the blob may be restored.
             let Some(bytes) = unless_gone(documents.read("job result", &digest))? else {
                 return Ok(Arc::new(Left { is_lost: true, ..Left::default() }));
             };
@@ -178,14 +183,14 @@ impl Insights {
     }
 }
 
-/// Newest first, from the one before `before` on.
+/// The project's runs with IDs below `before`, newest first.
 fn runs_of<'a>(state: &'a State, project: &'a str, before: u64) -> impl Iterator<Item = &'a Run> {
     state
         .runs_older_than(RunId::from_counter(before))
         .filter(move |it| it.definition.request.project.as_str() == project)
 }
 
-/// A branch, unless it is a full ref or empty.
+/// Expands a branch name to a full ref. Full refs and empty strings are returned unchanged.
 fn full_ref(name: &str) -> String {
     if name.is_empty() || name.starts_with("refs/") {
         name.to_owned()

@@ -1,4 +1,5 @@
-//! What jobs spent their time on, which of them made the run as long as it was, and what the cache saved.
+//! Computes a run's timeline: where each job spent its time, the critical path, and the time that
+//! the step cache saved.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +16,15 @@ use tonic::Status;
 use super::{Insights, Left, runs_of};
 use crate::intake::documents::unless_gone;
 
-/// Longest text of a span, bytes.
+/// Maximum length of a span's text, in bytes.
 const TEXT_BYTES_MAX: usize = 200;
-/// Of a project's cached steps: the runs and the jobs that are looked at, and the steps that are told.
+/// Maximum number of runs examined for a project's list of cached steps. The next constants limit
+/// the jobs examined and the steps returned.
 const RUNS_MAX: usize = 100;
 const JOBS_MAX: usize = 5_000;
 const STEPS_MAX: usize = 100;
-/// Needs for the jobs of calls, in all; but so many of each call are named however many need it.
+/// Total budget of dependency edges to jobs inside reusable workflows. Each dependency on a call
+/// still gets up to `CALLED_NEEDS_MIN` edges.
 const CALLED_NEEDS_MAX: usize = 20_000;
 const CALLED_NEEDS_MIN: usize = 10;
 
@@ -38,7 +41,8 @@ pub(crate) const fn kind_word(kind: Kind) -> &'static str {
     }
 }
 
-/// None for a step without a cache, and one that was skipped. `of`: its own run and agent.
+/// Describes a step's cache hit or miss. Returns `None` unless the step was a hit, or is cacheable
+/// and succeeded. `run_id` and `agent` identify where the step itself ran.
 pub(crate) fn cached_step(
     step: &StepResult,
     (run_id, agent): (u64, &str),
@@ -74,7 +78,8 @@ pub(crate) fn cached_step(
 }
 
 impl Insights {
-    /// `told`: the run with its jobs, as of this state.
+    /// Builds the run's timeline. `wire_run` is the run with its jobs, converted from the same
+    /// `state`.
     pub(crate) fn timeline(
         &self,
         state: &State,
@@ -199,14 +204,14 @@ fn spans(
     now_ms: u64,
 ) -> Vec<v1::Span> {
     let end = if job.finished_ms > 0 { job.finished_ms } else { now_ms }.max(job.queued_ms);
-    // A retry queues it anew.
+    // A retry resets the job's queue time, so earlier attempts may have started before it.
     let first_ms = state
         .earlier_attempts(row.id)
         .map(|it| it.1.started.as_ms())
         .filter(|ms| *ms > 0)
         .fold(job.queued_ms, u64::min);
     let mut spans: Vec<v1::Span> = Vec::new();
-    // Each goes on from where the one before ended, whatever the clocks say.
+    // Each span starts where the previous span ended, even if the timestamps disagree.
     let mut add = |kind: Kind, until_ms: u64, text: &str| {
         let from_ms = spans.last().map_or(first_ms, |it| it.until_ms);
         let until_ms = until_ms.clamp(from_ms, end);
@@ -260,7 +265,7 @@ fn spans(
     steps.sort_by_key(|it| it.0);
     let (first, last) =
         (steps.first().map_or(0, |it| it.0), steps.iter().map(|it| it.1).max().unwrap_or(0));
-    // Steps are dated by their agent's clock: they are moved until they lie within the attempt.
+    // Step times come from the agent's clock, so shift them to fit within the attempt.
     let begun = first.min(end.saturating_sub(last.saturating_sub(first))).max(job.started_ms);
     if !steps.is_empty() {
         add(Kind::Fetched, begun, "");
@@ -272,7 +277,7 @@ fn spans(
     spans
 }
 
-/// For each key that has jobs: when the last one ended, milliseconds since the epoch, and its id.
+/// For each job key: the finish time in Unix milliseconds and the ID of the job that finished last.
 type LastLegs<'a> = BTreeMap<&'a str, (u64, u64)>;
 
 fn last_legs(jobs: &[v1::Job], now_ms: u64) -> LastLegs<'_> {
@@ -284,8 +289,11 @@ fn last_legs(jobs: &[v1::Job], now_ms: u64) -> LastLegs<'_> {
     last
 }
 
-/// A key that only calls a pipeline has no job: who needs it needs what it does. Where a matrix of calls needs
-/// another one, those would be millions: then the ones stand for it that ended last.
+/// Replaces each dependency on a reusable workflow call, which has no job of its own, with
+/// dependencies on the called jobs.
+///
+/// A matrix of calls that needs another such matrix could produce millions of edges, so only the
+/// jobs that ended last are kept.
 fn without_callers(
     needs: BTreeMap<String, Vec<String>>,
     last: &LastLegs<'_>,

@@ -1,4 +1,5 @@
-//! From a submission whose trust is decided to an admitted run.
+//! Admits a submission whose trust level has been decided: plans it, makes its documents durable
+//! and proposes the run.
 
 use std::sync::Arc;
 
@@ -21,16 +22,18 @@ use crate::intake::submission::{Received, Submission};
 use crate::prices::Prices;
 use crate::replica::{ProposeError, Replica};
 
-/// A submission, checked and planned, all its documents durable.
+/// A validated and planned submission whose documents are durable.
 struct Prepared {
     run: NewRun,
     planned: Planned,
     warnings: Vec<String>,
-    /// Keeps the blobs of the source and its repository until the state names them.
+    /// Protects the blobs of the source and its Git repository from eviction until the state refers
+    /// to them.
     _held: [Option<Pin>; 2],
 }
 
-/// Admits the run, and answers it with what deserves attention in its pipeline. `body` names what was asked for.
+/// Admits the run, and returns its ID with the workflow's warnings. `body` is the digest of the
+/// request's content.
 pub(crate) async fn admit(
     replica: &Replica,
     documents: &Arc<Documents>,
@@ -54,8 +57,8 @@ pub(crate) async fn admit(
     Ok((propose(replica, NewRun { tenancy, ..run }, planned).await?, warnings))
 }
 
-/// The project's variables become the run's, so that all its plans see the same. What the submission
-/// brings is stronger.
+/// Copies the project's variables into the submission, so that every plan of the run sees the same
+/// values. The submission's own variables take precedence.
 fn add_the_projects(state: &State, tenancy: Option<&Tenancy>, submission: &mut Submission) {
     let Some(tenancy) = tenancy else { return };
     submission.has_secrets = tenancy.trust != Trust::Foreign
@@ -78,7 +81,8 @@ fn add_the_projects(state: &State, tenancy: Option<&Tenancy>, submission: &mut S
     }
 }
 
-/// The run that this request was answered with, if it is sealed.
+/// Returns the run that an earlier try of this request created, if all its initial jobs were
+/// admitted. For a new request, checks the run limits and the cost cap.
 pub(crate) fn answered(
     replica: &Replica,
     prices: &Prices,
@@ -91,14 +95,14 @@ pub(crate) fn answered(
     let run =
         state.answered(Timestamp::from_ms(now_ms()), key, body).map_err(ProposeError::Rejected)?;
     if run.is_none() {
-        // Before a plan is made that the state would refuse.
+        // Check the limits now, to avoid planning a run that would be rejected.
         state.check_room_for_run(principal).map_err(ProposeError::Rejected)?;
         prices.check_cap(&state, &received.project, Timestamp::from_ms(now_ms()))?;
     }
     Ok(run.filter(|run| state.run(*run).is_some_and(|run| run.sealed)))
 }
 
-/// Parses, plans and stores. Blocks.
+/// Parses and plans the submission and stores its documents. Blocks on I/O.
 fn prepare(
     documents: &ProjectDocuments,
     (sources, has_environments): (Sources, bool),
@@ -142,17 +146,19 @@ fn prepare(
     Ok(Prepared { run, planned, warnings, _held: held })
 }
 
-/// Where a submission's trees may be.
+/// Describes where a submission's source trees may be stored.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sources {
-    /// This process has put them, whole.
+    /// This process stored the complete trees itself, so they need no check.
     pub(crate) are_local: bool,
-    /// A `stead` of an earlier version names no project; nor one that began before the farm had any.
+    /// The trees may be in the undivided cache namespace. Older clients upload there, as do clients
+    /// that started before the farm had projects.
     pub(crate) may_be_undivided: bool,
 }
 
 impl Sources {
-    /// As [`check_source`], once the tree is in its project. Blocks.
+    /// Like [`check_source`], but first copies the tree into the project's namespace if necessary.
+    /// Blocks on I/O.
     fn hold(self, front: &Front, root: &Digest) -> Result<Option<Pin>, Status> {
         let function = DigestFunction::Blake3;
         if self.are_local && front.store().contains(function, root) {
@@ -174,8 +180,8 @@ impl Sources {
     }
 }
 
-/// Whether every blob of the source tree is durable; it stays so while the guard lives.
-/// Blocks.
+/// Checks that every blob of the source tree is durable. The returned guard protects the blobs from
+/// eviction. Blocks on I/O.
 pub(crate) fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, Status> {
     let (nowhere, held) = match front.publish_tree_blocking(DigestFunction::Blake3, root) {
         Ok(found) => found,
@@ -199,11 +205,12 @@ pub(crate) fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, 
     )))
 }
 
-/// Proposes the run, a large one in chunks. A repetition goes on where the first try
-/// stopped.
+/// Proposes the run, in several chunks if it has many jobs. A repeated request continues where the
+/// previous try stopped.
 async fn propose(replica: &Replica, run: NewRun, planned: Planned) -> Result<RunId, Status> {
     let complete = planned.complete;
-    // Of whole keys: a cancel may come between two, and a retry plans what has no job yet.
+    // Never split a matrix across chunks. The run may be cancelled between chunks, and a retry
+    // plans only the keys that have no job yet.
     let mut chunks = by_keys(planned.jobs, JOBS_PER_PROPOSAL_MAX).into_iter().peekable();
     let jobs = chunks.next().unwrap_or_default();
     let sealed = chunks.peek().is_none();
@@ -218,9 +225,9 @@ async fn propose(replica: &Replica, run: NewRun, planned: Planned) -> Result<Run
         let (offset, after) = (admitted as u32, admitted + jobs.len());
         let sealed = chunks.peek().is_none();
         match replica.propose(Proposal::AppendJobs { run, offset, jobs, sealed }).await {
-            // Sealed by another try, or cancelled meanwhile.
+            // Another try has admitted the last chunk, or the run was cancelled.
             Err(ProposeError::Rejected(Rejection::RunSealed | Rejection::RunEnded)) => break,
-            // This chunk was taken by an earlier try.
+            // An earlier try already admitted this chunk.
             Err(ProposeError::Rejected(Rejection::ChunkOffset { admitted: there, .. }))
                 if there as usize >= after => {}
             other => drop(other?),

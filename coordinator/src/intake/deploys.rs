@@ -1,4 +1,5 @@
-//! What environments are told of a submission: whose it is, and what was ordered.
+//! Extracts what a deployment request needs from a submission: the people involved, the options
+//! that the run was given, and any promotion or rollback order.
 
 use std::sync::Arc;
 
@@ -10,21 +11,24 @@ use steading_pipeline::Deploys;
 
 use super::submission::Submission;
 
-/// Longest title of a commit that is kept, bytes.
+/// Maximum stored length of a commit's title, in bytes.
 const TITLE_BYTES_MAX: usize = 100;
 
-/// Of what a run was given, approvers see so many bytes, and where that is too little so many of one name or value.
+/// Maximum length of the run's options as shown to approvers, in bytes. If they do not fit, each
+/// name and value is cut to `OPTION_PART_BYTES_MAX`.
 const GIVEN_BYTES_MAX: usize = 1_000;
 const GIVEN_PART_BYTES_MAX: usize = 80;
 
 impl Submission {
-    /// `opens`: on a person's own machine.
+    /// Builds the deployment record for a job. `opens` is true for `stead run`, which creates a
+    /// missing environment without rules.
     pub(super) fn deploy(
         &self,
         Deploys { environment, release, rolls_out, one_way, deployment }: Deploys,
         opens: bool,
     ) -> Arc<NewDeploy> {
-        // The workflow's other jobs ask as any do.
+        // An order applies only to the job that deploys its release to its environment. Other jobs
+        // make ordinary requests.
         let order = self
             .order
             .as_ref()
@@ -45,7 +49,8 @@ impl Submission {
         })
     }
 
-    /// Names first, which say more in less room. No long value hides another.
+    /// Summarizes the run's options for approvers. Short items come before input values, and long
+    /// values are truncated so that they cannot hide others.
     fn given(&self) -> String {
         let (all, left_out) = match self.given_in_parts_of(usize::MAX) {
             (all, 0) if all.len() <= GIVEN_BYTES_MAX => (all, 0),
@@ -54,7 +59,8 @@ impl Submission {
         if left_out > 0 { format!("{all}; and {left_out} more") } else { all }
     }
 
-    /// With how many found no room.
+    /// Formats the options with each name and value cut to `bytes_max`. Also returns how many
+    /// options did not fit.
     fn given_in_parts_of(&self, bytes_max: usize) -> (String, usize) {
         let short = |text: &str| match head(text, bytes_max) {
             part if part.len() < text.len() => format!("{part}…"),
@@ -78,7 +84,10 @@ impl Submission {
         (all, left_out)
     }
 
-    /// Too many parties cost a vote at worst; so the actor is one as an account of a forge, and as a certificate.
+    /// Describes the run's commit and the people involved, who may be barred from approving it.
+    ///
+    /// Listing too many people costs at most a vote, so the actor is listed both as a forge account
+    /// and as a certificate name.
     pub(crate) fn source_of(&self, submitter: Option<&Principal>) -> Source {
         let text =
             |pointer: &str| self.event.pointer(pointer).and_then(Value::as_str).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! The coordinator's documents in the store, with bounded memory of the recent ones:
-//! submissions, job specs, job results.
+//! Reads and writes the coordinator's documents in the blob store: submissions, job specifications
+//! and job results. Recently used documents are kept in bounded in-memory caches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -17,22 +17,23 @@ use crate::intake::github;
 use crate::intake::secrets::{Sealer, SecretsError};
 use crate::intake::submission::{OfForge, Submission, SubmissionError};
 
-/// Submissions kept in memory, bytes of their documents. A parsed one takes several times that.
+/// Size of the submission cache, in bytes of JSON. A parsed submission takes several times as much
+/// memory.
 const SUBMISSION_BYTES_MAX: usize = 8 << 20;
-/// Pipelines kept in memory likewise: run after run has the same one.
+/// Size of the parsed workflow cache, in bytes. Consecutive runs usually have the same workflow.
 const PIPELINE_BYTES_MAX: usize = 2 << 20;
-/// Job specs kept in memory, bytes: what is planned is offered soon.
+/// Size of the job specification cache, in bytes. A planned job is usually offered soon afterwards.
 const SPEC_BYTES_MAX: usize = 32 << 20;
-/// Job results kept in memory, bytes.
+/// Size of the job result cache, in bytes.
 const RESULT_BYTES_MAX: usize = 16 << 20;
-/// Facts of submissions for lists of runs, number.
+/// Number of cached submission summaries, which lists of runs use.
 const FACTS_MAX: usize = 10_000;
-/// A document larger than this is none of ours, bytes.
+/// Maximum size of a document, in bytes. The farm never writes a larger one.
 const DOCUMENT_BYTES_MAX: u64 = 64 << 20;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
-/// Why a document cannot be had.
+/// An error from reading, storing or planning a document.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DocumentError {
     #[error("{what} `{digest}` is no longer in the store: submit the run again")]
@@ -43,7 +44,7 @@ pub(crate) enum DocumentError {
     Unreadable { what: &'static str, digest: Digest, why: String },
     #[error("{0}")]
     CallersSecrets(String),
-    /// Always the submitter's mistake.
+    /// The workflow cannot be planned. Always a user error.
     #[error("{0}")]
     Plan(String),
     #[error("cannot access the store")]
@@ -57,14 +58,15 @@ pub(crate) enum DocumentError {
 }
 
 impl DocumentError {
-    /// Whether it may be had later: the store or the origin was away, or had no room.
+    /// Whether a retry may succeed, because the store was merely unavailable or full.
     pub(crate) const fn is_transient(&self) -> bool {
         let Self::Store(error) = self else { return false };
         !matches!(error, OriginError::Setting { .. } | OriginError::NotShared { .. })
     }
 }
 
-/// A document; none where it is gone, or is none of ours. An error where that is not known.
+/// Converts a permanent error, such as a missing or invalid document, to `None`. Transient errors
+/// are passed on.
 pub(crate) fn unless_gone<T>(read: Result<T, DocumentError>) -> Result<Option<T>, DocumentError> {
     match read {
         Err(error) if error.is_transient() => Err(error),
@@ -72,7 +74,7 @@ pub(crate) fn unless_gone<T>(read: Result<T, DocumentError>) -> Result<Option<T>
     }
 }
 
-/// A submission, parsed: all that a plan needs besides results.
+/// A parsed submission: everything that planning needs apart from job results.
 pub(crate) struct Parsed {
     pub(crate) submission: Submission,
     pub(crate) pipeline: Arc<Pipeline>,
@@ -84,14 +86,14 @@ pub(crate) struct Parsed {
     secrets: OnceLock<Arc<BTreeMap<String, String>>>,
 }
 
-/// Without the values: it holds secrets.
+/// Shows only the file name, because the other fields hold secrets.
 impl std::fmt::Debug for Parsed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Parsed").field("file", &self.submission.file).finish_non_exhaustive()
     }
 }
 
-/// Why a submission cannot be planned. Always the submitter's mistake.
+/// Why a submission cannot be parsed. Always a user error.
 #[derive(Debug)]
 pub(crate) enum ParseError {
     Diagnostics(Vec<Diagnostic>),
@@ -111,7 +113,7 @@ impl std::fmt::Display for ParseError {
 }
 
 impl Parsed {
-    /// Parses and checks everything that can be known before the run.
+    /// Parses the workflow and validates the inputs.
     pub(crate) fn new(submission: Submission) -> Result<Self, ParseError> {
         let read = read_pipeline(&submission)?;
         Self::with(submission, read)
@@ -135,7 +137,7 @@ impl Parsed {
         })
     }
 
-    /// The keys of the jobs of the pipeline that are not of the run's part.
+    /// The keys of the workflow's jobs that a partial run omits.
     pub(crate) fn left_out(&self) -> BTreeSet<&str> {
         let Ok(Some(chosen)) = self.submission.part.chosen(&self.pipeline) else {
             return BTreeSet::new();
@@ -143,14 +145,14 @@ impl Parsed {
         self.pipeline.jobs.iter().map(|job| &*job.key).filter(|key| !chosen.contains(key)).collect()
     }
 
-    /// The secrets are at hand: they need not be read and opened again.
+    /// Caches the plaintext secrets, so that they need not be read and decrypted again.
     pub(crate) fn know_secrets(&self, secrets: BTreeMap<String, String>) {
-        // Set before: the same ones.
+        // If the secrets are already set, they are the same.
         let _ = self.secrets.set(Arc::new(secrets));
     }
 }
 
-/// A pipeline with its warnings.
+/// A parsed workflow and its warnings.
 type Read = (Arc<Pipeline>, Vec<Diagnostic>);
 
 fn read_pipeline(submission: &Submission) -> Result<Read, ParseError> {
@@ -160,7 +162,7 @@ fn read_pipeline(submission: &Submission) -> Result<Read, ParseError> {
     parsed.map(|it| (Arc::new(it.pipeline), it.warnings)).map_err(ParseError::Diagnostics)
 }
 
-/// What lists of runs tell of a submission.
+/// The details of a submission that lists of runs display.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub(crate) git_ref: String,
@@ -168,44 +170,46 @@ pub(crate) struct Facts {
     pub(crate) event_name: String,
     pub(crate) schedule: String,
     pub(crate) run_name: String,
-    /// Of its pull request, or the first line of its commit's message.
+    /// The pull request's title, or the first line of the commit message.
     pub(crate) title: String,
     pub(crate) actor: String,
-    /// What was asked for of its pipeline; empty for all of it.
+    /// The job selection of a partial run. Empty for a full run.
     pub(crate) part: String,
 }
 
-/// What a submission names.
+/// The blobs that a submission refers to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Named {
     pub(crate) source: Digest,
     pub(crate) secrets: Option<Digest>,
-    /// The source's repository.
+    /// The source's Git repository.
     pub(crate) git: Option<Digest>,
 }
 
-/// What the coordinator needs of a job's result.
+/// The parts of a job's result that the coordinator uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ResultFacts {
     pub(crate) outputs: BTreeMap<String, String>,
-    /// Logs that are blobs.
+    /// The log blob of each stream.
     pub(crate) logs: BTreeMap<u32, Digest>,
     pub(crate) tests: Option<Digest>,
 }
 
-/// The documents of all projects. They are read and put through [`Documents::of`].
+/// The document store for all projects. Use [`Documents::of`] to read or write one project's
+/// documents.
 #[derive(Debug)]
 pub(crate) struct Documents {
     front: Front,
     sealer: Sealer,
-    /// On a person's own machine.
+    /// Set for `stead run` on the user's own machine.
     alone: Option<Alone>,
     submissions: Cache<Digest, Arc<Parsed>>,
-    /// By the digest of all texts that they were read from, and by space: how soon one is answered
-    /// tells nothing of other projects.
+    /// Keyed by cache namespace and the digest of all workflow texts. The namespace keeps response
+    /// times from revealing other projects' workflows.
     pipelines: Cache<(Space, Digest), Read>,
     specs: Cache<Digest, Bytes>,
-    /// By space, for it is an agent that names them. The state names all others.
+    /// Keyed by cache namespace too, because an agent could name another project's digest. The
+    /// other caches' digests come from the state.
     results: Cache<(Space, Digest), Arc<ResultFacts>>,
     facts: Cache<Digest, Arc<Facts>>,
 }
@@ -224,12 +228,12 @@ impl Documents {
         }
     }
 
-    /// The store, with the origin behind it: for what is of no project.
+    /// The tiered store, for data that belongs to no project.
     pub(crate) fn front(&self) -> &Front {
         &self.front
     }
 
-    /// Where jobs run.
+    /// Whether jobs run on a farm or on the user's own machine.
     pub(crate) fn site(&self) -> Site<'_> {
         self.alone.as_ref().map_or(Site::Farm, Site::Alone)
     }
@@ -238,13 +242,13 @@ impl Documents {
         &self.sealer
     }
 
-    /// Those of one project.
+    /// Returns the document store for one project's cache namespace.
     pub(crate) fn of(self: &Arc<Self>, space: Space) -> ProjectDocuments {
         ProjectDocuments { front: self.front.of(space), all: Arc::clone(self) }
     }
 }
 
-/// The documents in one space. All methods that read the store block, and say so.
+/// The documents in one cache namespace. Methods that access the store block on I/O.
 #[derive(Clone, Debug)]
 pub(crate) struct ProjectDocuments {
     all: Arc<Documents>,
@@ -252,22 +256,22 @@ pub(crate) struct ProjectDocuments {
 }
 
 impl ProjectDocuments {
-    /// The project's blobs.
+    /// The project's blob store.
     pub(crate) fn front(&self) -> &Front {
         &self.front
     }
 
-    /// The same, but what is read this way does not count as used.
+    /// A handle whose reads do not count as uses for eviction.
     pub(crate) fn lent(self) -> Self {
         Self { front: self.front.lent(), ..self }
     }
 
-    /// What all projects have in common.
+    /// The document store shared by all projects.
     pub(crate) fn all(&self) -> &Documents {
         &self.all
     }
 
-    /// Puts blobs, durable when this returns. Blocks.
+    /// Stores blobs, which are durable when this returns. Blocks on I/O.
     pub(crate) fn put_many<'a>(
         &self,
         blobs: impl IntoIterator<Item = &'a [u8]>,
@@ -275,7 +279,7 @@ impl ProjectDocuments {
         self.front.put_many_blocking(FUNCTION, blobs)
     }
 
-    /// [`Parsed::new`], which reads the same pipeline once.
+    /// Like [`Parsed::new`], but reuses a cached parse of the same workflow.
     pub(crate) fn parse(&self, submission: Submission) -> Result<Parsed, ParseError> {
         let Submission { file, pipeline, overlay, called, .. } = &submission;
         let texts = serde_json::json!([file, pipeline, overlay, called]).to_string();
@@ -286,22 +290,23 @@ impl ProjectDocuments {
         Parsed::with(submission, read)
     }
 
-    /// Remembers a submission that was just put.
+    /// Caches a submission that was just stored.
     pub(crate) fn know_submission(&self, digest: Digest, parsed: Arc<Parsed>) {
         self.all.facts.insert(digest, Arc::new(facts_of(&parsed.submission)), 1);
         let weight = usize::try_from(digest.size).unwrap_or(usize::MAX);
-        // One always fits: each plan of its run wants it.
+        // Cap the workflow's weight so that it always fits in the cache, because every plan of the
+        // run needs it.
         let weight = weight.max(parsed.pipeline.weight().min(SUBMISSION_BYTES_MAX));
         self.all.submissions.insert(digest, parsed, weight);
     }
 
-    /// Remembers a spec that was just put.
+    /// Caches a job specification that was just stored.
     pub(crate) fn know_spec(&self, digest: Digest, bytes: Bytes) {
         let weight = bytes.len();
         self.all.specs.insert(digest, bytes, weight);
     }
 
-    /// The submission. Blocks, unless it is remembered.
+    /// Reads and parses a submission. Blocks on a cache miss.
     pub(crate) fn submission(&self, digest: &Digest) -> Result<Arc<Parsed>, DocumentError> {
         if let Some(parsed) = self.all.submissions.get(digest) {
             return Ok(parsed);
@@ -313,7 +318,7 @@ impl ProjectDocuments {
         Ok(parsed)
     }
 
-    /// The blobs that a submission names. Blocks, unless it is remembered.
+    /// Returns the blobs that a submission refers to. Blocks on a cache miss.
     pub(crate) fn named_by_submission(&self, digest: &Digest) -> Result<Named, DocumentError> {
         let named = |submission: &Submission| {
             let source = submission.source.parse().map_err(unreadable(SUBMISSION, digest))?;
@@ -326,7 +331,7 @@ impl ProjectDocuments {
         }
     }
 
-    /// What lists tell of the submission. Blocks, unless it is remembered.
+    /// Returns a submission's summary. Blocks on a cache miss.
     pub(crate) fn facts(&self, digest: &Digest) -> Result<Arc<Facts>, DocumentError> {
         if let Some(facts) = self.all.facts.get(digest) {
             return Ok(facts);
@@ -336,12 +341,12 @@ impl ProjectDocuments {
         Ok(facts)
     }
 
-    /// The facts, if they are remembered.
+    /// Returns a submission's summary if it is cached.
     pub(crate) fn facts_known(&self, digest: &Digest) -> Option<Arc<Facts>> {
         self.all.facts.get(digest)
     }
 
-    /// The secrets of a submission. Blocks, unless they are remembered.
+    /// Returns a submission's decrypted secrets. Blocks on a cache miss.
     pub(crate) fn secrets(
         &self,
         parsed: &Parsed,
@@ -367,12 +372,12 @@ impl ProjectDocuments {
         Ok(Arc::clone(parsed.secrets.get_or_init(|| Arc::new(secrets))))
     }
 
-    /// A spec's bytes, if they are remembered.
+    /// Returns a job specification's bytes if they are cached.
     pub(crate) fn spec_known(&self, digest: &Digest) -> Option<Bytes> {
         self.all.specs.get(digest)
     }
 
-    /// The submission, if it is remembered with its secrets.
+    /// Returns a submission if it is cached together with its secrets.
     pub(crate) fn submission_known(&self, digest: &Digest) -> Option<Arc<Parsed>> {
         self.all
             .submissions
@@ -380,7 +385,7 @@ impl ProjectDocuments {
             .filter(|parsed| parsed.submission.secrets.is_empty() || parsed.secrets.get().is_some())
     }
 
-    /// A spec's bytes. Blocks, unless they are remembered.
+    /// Reads a job specification's bytes. Blocks on a cache miss.
     pub(crate) fn spec(&self, digest: &Digest) -> Result<Bytes, DocumentError> {
         if let Some(bytes) = self.all.specs.get(digest) {
             return Ok(bytes);
@@ -390,14 +395,15 @@ impl ProjectDocuments {
         Ok(bytes)
     }
 
-    /// The blobs of which the spec is made besides its own. Blocks, unless it is remembered.
+    /// Returns the digests of a job specification's separately stored parts. Blocks on a cache
+    /// miss.
     pub(crate) fn parts_of_spec(&self, digest: &Digest) -> Result<Vec<Digest>, DocumentError> {
         let parts = StoredSpec::read(&self.spec(digest)?).and_then(|stored| stored.parts());
         let parts = parts.map_err(unreadable(SPEC, digest))?;
         Ok(parts.into_iter().map(|(_, part)| part).collect())
     }
 
-    /// A spec with all of its parts. Blocks, where it has some.
+    /// Reads a job specification and fills in its separately stored parts. Blocks on a cache miss.
     pub(crate) fn whole_spec(&self, digest: &Digest) -> Result<JobSpec, DocumentError> {
         let unreadable = unreadable(SPEC, digest);
         let mut stored = StoredSpec::read(&self.spec(digest)?).map_err(&unreadable)?;
@@ -407,7 +413,7 @@ impl ProjectDocuments {
         stored.spec().map_err(unreadable)
     }
 
-    /// What a job left. Blocks, unless it is remembered.
+    /// Reads a job's result. Blocks on a cache miss.
     pub(crate) fn result(&self, digest: &Digest) -> Result<Arc<ResultFacts>, DocumentError> {
         if let Some(facts) = self.all.results.get(&(self.front.space(), *digest)) {
             return Ok(facts);
@@ -426,7 +432,7 @@ impl ProjectDocuments {
         Ok(facts)
     }
 
-    /// A blob of ours. Blocks.
+    /// Reads a document's bytes. `what` names the kind of document in errors. Blocks on I/O.
     pub(crate) fn read(&self, what: &'static str, digest: &Digest) -> Result<Bytes, DocumentError> {
         if digest.size > DOCUMENT_BYTES_MAX {
             return Err(DocumentError::TooLarge { what, digest: *digest });
@@ -445,7 +451,7 @@ const SUBMISSION: &str = "submission";
 pub(crate) const SPEC: &str = "job spec";
 const RESULT: &str = "job result";
 
-/// The error for a document that is there, and cannot be read.
+/// Returns a function that builds the error for a document that exists but cannot be parsed.
 pub(crate) fn unreadable<E: ToString>(
     what: &'static str,
     &digest: &Digest,

@@ -1,18 +1,19 @@
-//! The `github` context as GitHub has it, as far as it is known before a job starts.
+//! Builds the parts of the `github` expression context that are known before a job starts.
 //!
-//! What only the agent knows (`workspace`, `action`, `job`, …) and what differs from
-//! run to run (`run_id`, `run_number`) is the agent's to add: a job's spec must not
-//! differ between runs, so that equal jobs are one blob.
+//! The agent adds the values that only it has (`workspace`, `action`, `job`, …) and the values that
+//! differ between runs (`run_id`, `run_number`). Identical jobs in different runs therefore share
+//! one specification blob.
 
 use serde_json::{Map, Value, json};
 
 use crate::intake::submission::{Server, Submission};
 
-/// The server of a repository that is on GitHub, or on no server.
+/// The default server, for repositories on GitHub and repositories without a remote.
 const SERVER_URL: &str = "https://github.com";
 const API_URL: &str = "https://api.github.com";
 
-/// The context. `title` is the pipeline's name, `inputs` the context of that name.
+/// Builds the `github` context. `title` is the workflow's name, and `inputs` is the `inputs`
+/// context.
 pub(crate) fn context(submission: &Submission, title: &str, inputs: &Value) -> Value {
     let repository = or(&submission.repository, "local/local");
     let (owner, name) = repository.split_once('/').unwrap_or(("", repository));
@@ -70,12 +71,13 @@ pub(crate) fn context(submission: &Submission, title: &str, inputs: &Value) -> V
     context
 }
 
-/// The server of a submitted repository, unless it is GitHub. Actions send the token there.
+/// Derives the server from the submitted repository's HTTP(S) remote, or returns `None` for GitHub.
+/// Actions send the job's token to this server.
 fn server_of_remote(submission: &Submission) -> Option<Server> {
     let (scheme, rest) = submission.repository_url.split_once("://")?;
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
     let host = format!(".{}", authority.split(':').next()?.to_ascii_lowercase());
-    // An SSH configuration may call it `github.com-work`.
+    // An SSH configuration may alias GitHub as, for example, `github.com-work`.
     let is_github = host.split(['-', '_']).next().is_some_and(|it| it.ends_with(".github.com"));
     if is_github || !["http", "https"].contains(&scheme) {
         return None;
@@ -91,7 +93,8 @@ fn server_of_remote(submission: &Submission) -> Option<Server> {
     Some(Server { url, api_url })
 }
 
-/// The event's payload: what was given, with what every payload has.
+/// Builds `github.event`: the submitted payload, with defaults for the fields that every payload
+/// has.
 fn event(
     submission: &Submission,
     owner: &str,
@@ -124,12 +127,13 @@ fn event(
         "workflow_dispatch" => {
             give("ref", git_ref.into());
             give("workflow", submission.file.as_str().into());
-            // Defaults, too; and all as texts, which the `inputs` context has with their types.
+            // Include default values, and convert all values to strings. Only the `inputs` context
+            // is typed.
             let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
             let inputs = inputs.as_object().into_iter().flatten();
             let mut all: Map<String, Value> =
                 inputs.map(|(name, value)| (name.clone(), text(value).into())).collect();
-            // As they were written: `1.10` is another text than its number's.
+            // Keep the given inputs as they were written, so that `1.10` does not become `1.1`.
             let given = submission.given_inputs().into_iter().filter(|(_, text)| !text.is_empty());
             all.extend(given.map(|(name, text)| (name.to_owned(), text.into())));
             event.insert("inputs".to_owned(), all.into());
@@ -139,8 +143,7 @@ fn event(
     event.into()
 }
 
-/// The short name of a ref: what stands behind `refs/heads/` or `refs/tags/`, and for
-/// a pull request `7/merge`.
+/// The short name of a ref: the branch or tag name, or `7/merge` for a pull request.
 fn ref_name(git_ref: &str) -> &str {
     ["refs/heads/", "refs/tags/", "refs/pull/"]
         .iter()

@@ -1,12 +1,12 @@
-//! The inputs of a run that a person starts.
+//! Validates the inputs of a manually started workflow and builds its `inputs` context.
 
 use steading_pipeline::{Input, InputKind, Pipeline};
 
 use super::submission::{Submission, SubmissionError};
 
 impl Submission {
-    /// The `inputs` context: what was given or is the default, of its declared type. A number that a form asked for stays
-    /// the text that it was, as on GitHub.
+    /// Builds the `inputs` context from the given values and defaults, converted to their declared
+    /// types. As on GitHub, a `workflow_dispatch` number stays a string.
     pub(crate) fn inputs_context(
         &self,
         pipeline: &Pipeline,
@@ -30,7 +30,8 @@ impl Submission {
         let (all, mut context) = (self.given_inputs(), serde_json::Map::new());
         for input in declared {
             let given = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name));
-            // A payload has the empty fields of a form, too. What a person says is meant.
+            // A payload includes a form's empty fields, so ignore them where an empty value is
+            // invalid. An empty `--input` value is always used.
             let may_be_empty =
                 input.kind == InputKind::String || input.options.iter().any(String::is_empty);
             let given = given
@@ -39,7 +40,7 @@ impl Submission {
                 })
                 .map(|(_, text)| text.as_str());
             let value = input_value(&self.file, input, given, self.event_name == "workflow_call")?;
-            // Only a caller's contexts tell what it is.
+            // An expression in a default can be evaluated only with a calling workflow's contexts.
             if given.is_none()
                 && self.event_name == "workflow_call"
                 && value.as_str().is_some_and(|it| it.contains("${{"))
@@ -55,7 +56,7 @@ impl Submission {
         Ok(context.into())
     }
 
-    /// Those that were said, then those of the event's payload that were not.
+    /// The inputs passed explicitly, followed by the other inputs from the event's payload.
     pub(super) fn given_inputs(&self) -> Vec<(&str, String)> {
         let is_said = |name: &str| self.inputs.keys().any(|it| it.eq_ignore_ascii_case(name));
         let sent = self.event.get("inputs").and_then(|it| it.as_object()).into_iter().flatten();

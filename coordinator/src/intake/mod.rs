@@ -1,4 +1,5 @@
-//! From what somebody asks for to a run that is admitted and planned.
+//! Turns a submission into a run: validates it, determines its trust level, stores its documents,
+//! plans its jobs and admits it.
 
 pub(crate) mod admission;
 mod deploys;

@@ -1,7 +1,7 @@
-//! Plans: from a submission and the results so far to the jobs to create.
+//! Plans the next jobs of a run from its submission and the job results so far.
 //!
-//! The core says when a plan is due and refuses all but the one that names its
-//! revision; the planner computes, and never leaves a due run without an answer.
+//! The state machine decides when a plan is due, and accepts only a plan for the run's current
+//! revision. The planner must answer every due run: if planning fails, it fails the run.
 
 mod history;
 mod rows;
@@ -31,38 +31,38 @@ use crate::replica::{ProposeError, Replica};
 use history::{Histories, History};
 use rows::{concurrency, fitting, new_job, no_spec, outcome, spec_bytes};
 
-/// Plans made at once. They take a core each while nobody else wants it, and a large one lets small
-/// ones by.
+/// Maximum number of concurrent plans. Each runs on its own low-priority thread, so a large plan
+/// does not block small ones.
 const PLANS_AT_ONCE: usize = 16;
-/// Before a proposal is tried again that the replica had no room for.
+/// Delay before retrying when the Raft proposal queue is full.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// Before a plan is tried again for which the store or the origin was away, and for how
-/// long: then the run ends with the reason.
+/// Delay before retrying a plan while the store is unavailable. After `STORE_OUTAGE_MAX`, the run
+/// fails.
 const AWAY_PAUSE: Duration = Duration::from_secs(1);
 const AWAY_MAX: Duration = Duration::from_secs(600);
-/// Under which key a run tells that it could not be planned.
+/// The key of the job that reports a planning failure.
 const PLAN_FAILURE_KEY: &str = "plan";
 
-/// What the next plan is made of, or rather what it came to.
+/// The result of one plan: the new jobs, and whether the run is now completely planned.
 #[derive(Debug)]
 pub(crate) struct Planned {
     pub(crate) jobs: Vec<NewJob>,
     pub(crate) complete: bool,
 }
 
-/// What has ended, and what was created, of one version of the state.
+/// A run's finished jobs and the keys of all jobs created so far, at one version of the state.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     pub(crate) ended: BTreeMap<String, Vec<EndedJob>>,
     pub(crate) created: BTreeSet<String>,
 }
 
-/// Runs whose plan is due.
+/// Plans the runs that are due, while this coordinator is the leader.
 #[derive(Debug)]
 pub(crate) struct Planner {
     replica: Replica,
     documents: Arc<Documents>,
-    /// Bounded by the open runs.
+    /// The runs that need a plan. Bounded by the number of open runs.
     due: Mutex<BTreeSet<RunId>>,
     wake: Notify,
     histories: Arc<Histories>,
@@ -79,28 +79,29 @@ impl Planner {
         }
     }
 
-    /// A plan of the run is due.
+    /// Queues the run for planning.
     pub(crate) fn due(&self, run: RunId) {
         self.due.lock().insert(run);
         self.wake.notify_one();
     }
 
-    /// Plans are another leader's to make.
+    /// Discards all queued work and cached histories when this coordinator stops leading.
     pub(crate) fn forget(&self) {
         self.due.lock().clear();
         self.histories.clear();
     }
 
-    /// Plans what is due until `stop`.
+    /// Plans due runs until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
         let mut plans: JoinSet<(RunId, bool)> = JoinSet::new();
         let mut running: BTreeSet<RunId> = BTreeSet::new();
-        // Those that are tried again, and since when; bounded by the open runs.
+        // Runs that are waiting for a retry, and when each first failed. Bounded by the number of
+        // open runs.
         let mut later: JoinSet<RunId> = JoinSet::new();
         let mut away: BTreeMap<RunId, Instant> = BTreeMap::new();
         loop {
             while plans.len() < PLANS_AT_ONCE {
-                // One plan a run at a time: what became due meanwhile stays in line.
+                // Plan each run only once at a time. A run that becomes due again stays queued.
                 let Some(run) = self.take_due(&running) else {
                     break;
                 };
@@ -131,7 +132,8 @@ impl Planner {
         }
     }
 
-    /// False: what the plan needs is away. Who is not `patient` calls that a failure.
+    /// Plans the run until no plan is due. Returns false if the store is unavailable. Without
+    /// `may_retry`, an unavailable store fails the run instead.
     async fn plan_until_settled(&self, run: RunId, patient: bool) -> bool {
         loop {
             let state = self.replica.view();
@@ -141,7 +143,8 @@ impl Planner {
             let (revision, seen, before) = (row.revision, row.needed_ended, row.needed_planned);
             let Some(planned) = self.plan(&state, run, patient).await else { return false };
             match self.extend(run, revision, before, seen, planned).await {
-                // A newer version is there, or was accepted just now: look again.
+                // The plan was accepted or the run has a newer revision. Check again whether a plan
+                // is due.
                 Ok(()) | Err(ProposeError::Rejected(Rejection::PlanRevision { .. })) => (),
                 Err(ProposeError::Rejected(
                     Rejection::RunEnded | Rejection::RunUnknown | Rejection::PlanComplete,
@@ -153,7 +156,7 @@ impl Planner {
                     }
                 }
                 Err(ProposeError::Busy) => tokio::time::sleep(BUSY_PAUSE).await,
-                // The next leader finds the plan due again.
+                // The plan remains due, so the next leader makes it.
                 Err(error) => {
                     tracing::warn!(%run, %error, "cannot propose a run's plan");
                     return true;
@@ -162,10 +165,10 @@ impl Planner {
         }
     }
 
-    /// Ends a run whose plan is not accepted: with a job that says why, or, where not even that
-    /// one is taken, without. False: somebody has to look.
+    /// Fails a run whose plan was rejected, by adding a job that reports the reason. If that job is
+    /// rejected too, fails the run without it. Returns false if neither works.
     async fn refuse(&self, run: RunId, before: u32, seen: u32, why: &str) -> bool {
-        // A plan that adds nothing, and is not the last: with the last job the run fails.
+        // An empty, incomplete plan makes the run fail when its last job ends.
         let nothing = Planned { jobs: Vec::new(), complete: false };
         let mut refused = Ok(());
         for planned in [failed_plan(why), nothing] {
@@ -217,8 +220,8 @@ impl Planner {
         })
     }
 
-    /// Proposes a plan. A large one goes in chunks of whole keys, of which only the last
-    /// says how much it has seen: a leader that dies in between leaves the plan due.
+    /// Proposes a plan, in chunks of whole keys if it is large. Only the last chunk advances
+    /// `seen`, so the plan stays due if the leader crashes in between.
     async fn extend(
         &self,
         run: RunId,
@@ -249,7 +252,7 @@ impl Planner {
     }
 }
 
-/// Plans a run on this version of the state. Blocks.
+/// Plans a run's next jobs from this state snapshot. Blocks.
 fn plan_run(
     documents: &ProjectDocuments,
     state: &State,
@@ -288,7 +291,7 @@ fn plan_run(
     )
 }
 
-/// The first plan of a submission, before it is a run. Blocks.
+/// Plans a submission's first jobs, before it is admitted as a run. Blocks.
 pub(crate) fn first_plan(
     documents: &ProjectDocuments,
     parsed: &Parsed,
@@ -303,16 +306,17 @@ pub(crate) fn first_plan(
     )
 }
 
-/// What becomes of jobs with an environment.
+/// How to handle jobs that have an `environment`.
 #[derive(Clone, Copy)]
 pub(super) enum Deploying<'a> {
     Asks(&'a Parsed),
-    /// The farm has none of the forge's secrets and rules, and gives such a job none of its own.
+    /// A bridged job. The forge enforces its own environment rules and secrets, and the farm
+    /// applies none.
     AtItsForge,
     NotYet,
 }
 
-/// `finish` has the last word on each spec.
+/// Plans from the given results. `finish` can modify each job specification before it is stored.
 pub(super) fn plan(
     documents: &ProjectDocuments,
     submission: &steading_pipeline::Submission<'_>,
@@ -332,12 +336,13 @@ fn plan_with(
     deploys: Deploying<'_>,
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
-    // On a person's own machine the others are that person's programs, and nobody else's runs.
+    // `stead run` plans at normal priority, because there are no other users' requests to protect.
     let is_alone = matches!(submission.site, Site::Alone(_));
     let plan = if is_alone { plan() } else { giving_way(plan) };
     let mut plan = plan.map_err(DocumentError::Plan)?;
     if plan.asks_for_run {
-        // The run's number is known once it is admitted: its first plan comes then.
+        // The workflow uses the run's ID, which exists only after admission. Defer the first plan
+        // until then.
         return Ok(Planned { jobs: Vec::new(), complete: false });
     }
     for job in plan
@@ -357,7 +362,7 @@ fn plan_with(
         );
         (job.verdict, job.concurrency) = (Verdict::Fail(why), None);
     }
-    // Before the specs that name them.
+    // Store the parts before the specifications that refer to them.
     documents.put_many(plan.parts.values().map(|part| &**part))?;
     let specs: Vec<_> = plan.jobs.iter_mut().map(|job| spec_bytes(job).map(&finish)).collect();
     let digests = documents.put_many(specs.iter().flatten().map(Bytes::as_ref))?;
@@ -370,7 +375,8 @@ fn plan_with(
             documents.know_spec(digest, bytes);
         }
         if let (Some(credentials), Deploying::Asks(parsed)) = (&mut job.credentials, deploys) {
-            // Placement sees only the project's secrets. The submission's are encrypted.
+            // Placement can inspect only the project's secrets, so assume that every job uses
+            // credentials if the submission has its own secrets.
             credentials.always |= !parsed.submission.secrets.is_empty();
         }
         let deploy = match (job.deploys.take(), deploys) {
@@ -383,8 +389,10 @@ fn plan_with(
     Ok(Planned { jobs, complete: plan.complete })
 }
 
-/// The concurrency group of the run in one of its attempts. Its id to expressions is that of its request: they use
-/// it to tell runs apart, and at first the run has none.
+/// Evaluates the run's concurrency group for one attempt.
+///
+/// The request ID stands in for the run ID, which does not exist yet at admission. Expressions only
+/// use it to distinguish runs.
 pub(crate) fn run_concurrency(
     parsed: &Parsed,
     request: &RequestId,
@@ -397,7 +405,8 @@ pub(crate) fn run_concurrency(
     Ok(steading_pipeline::run_group(&submission)?.map(concurrency))
 }
 
-/// What `run-name` comes to, in one line, with [`RUN_STAND_IN`]; empty where there is none.
+/// Evaluates `run-name` as a single line, with [`RUN_ID_PLACEHOLDER`] for the run's ID. Empty if
+/// the workflow has no `run-name`.
 pub(crate) fn run_name(parsed: &Parsed) -> String {
     let run = Some(RunName::new(RUN_STAND_IN, 1));
     let submission = steading_pipeline::Submission { run, ..submission(parsed, Site::Nowhere) };
@@ -405,7 +414,7 @@ pub(crate) fn run_name(parsed: &Parsed) -> String {
     head(&Vec::from_iter(name.split_whitespace()).join(" "), NAME_BYTES_MAX).to_owned()
 }
 
-/// The submission before it is a run.
+/// The planner's input for a submission that has not been admitted yet.
 pub(super) fn submission<'a>(
     parsed: &'a Parsed,
     site: Site<'a>,
@@ -427,11 +436,12 @@ pub(super) fn submission<'a>(
     }
 }
 
-/// A run that cannot be planned further ends with a failed job that says why.
+/// A final plan with one failed job that reports why planning failed.
 fn failed_plan(why: &str) -> Planned {
     let why = format!("cannot plan the remaining jobs: {why}");
     let job = NewJob {
-        // Beyond every leg that a pipeline's own `plan` may have.
+        // An index beyond any matrix, so that it cannot collide with a workflow's own job named
+        // `plan`.
         leg: steading_model::limits::MATRIX_LEGS_MAX as u32,
         decided: Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why)),
         ..NewJob::alone(PLAN_FAILURE_KEY, no_spec())
@@ -439,7 +449,7 @@ fn failed_plan(why: &str) -> Planned {
     Planned { jobs: vec![job], complete: true }
 }
 
-/// Cuts a plan into chunks that hold whole keys, each within the bound.
+/// Splits jobs into chunks of at most `max`, never separating jobs with the same key.
 pub(crate) fn by_keys(jobs: Vec<NewJob>, max: usize) -> Vec<Vec<NewJob>> {
     let mut chunks: Vec<Vec<NewJob>> = Vec::new();
     let mut rest = jobs.into_iter().peekable();

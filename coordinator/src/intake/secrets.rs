@@ -1,4 +1,5 @@
-//! Secrets at rest: AES-256-GCM under a key that never leaves the machine.
+//! Encrypts secrets at rest with AES-256-GCM. The key is a file on each coordinator's disk, and all
+//! coordinators of a farm share it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,19 +13,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use steading_model::ProjectId;
 
-/// Says what the bytes are, and binds a ciphertext to this use of the key.
+/// Prefix of a submission's encrypted secrets. Each prefix is authenticated, which binds a
+/// ciphertext to its purpose.
 const MAGIC: &[u8] = b"steading-sealed-1";
-/// Begins a secret of a project; the mark of its key follows, so that keys can change.
+/// Prefix of an encrypted project secret. A key fingerprint follows, so that secrets encrypted with
+/// another key can be recognized.
 const VALUE_MAGIC: &[u8] = b"sv1";
-/// Begins a key that signs identity tokens.
+/// Prefix of an encrypted signing key for identity tokens.
 const SIGNING_MAGIC: &[u8] = b"sk1";
-/// Begins what a bridge keeps of its forge.
+/// Prefix of encrypted forge credentials and sessions.
 const FORGE_MAGIC: &[u8] = b"sf1";
 const KEY_MARK_LEN: usize = 8;
-/// AES-256.
+/// Length of an AES-256 key, in bytes.
 const KEY_LEN: usize = 32;
 
-/// Why secrets cannot be sealed or opened.
+/// An error from loading the key, or from encrypting or decrypting secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretsError {
     #[error("cannot read or create the key file `{path}`")]
@@ -45,7 +48,7 @@ pub enum SecretsError {
     Open,
 }
 
-/// The key that seals secrets.
+/// Encrypts ("seals") and decrypts ("opens") secrets with the farm's key.
 pub(crate) struct Sealer {
     bytes: [u8; KEY_LEN],
     key: RandomizedNonceKey,
@@ -59,7 +62,7 @@ impl std::fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    /// Reads the key file, or makes it where there is none.
+    /// Loads the key file, creating it if it does not exist.
     pub(crate) fn open(path: &Path) -> Result<Self, SecretsError> {
         let key = match read_key(path) {
             Err(SecretsError::Key { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -71,7 +74,7 @@ impl Sealer {
     }
 
     pub(crate) fn of(key: [u8; KEY_LEN]) -> Result<Self, SecretsError> {
-        // One key, one use: what authenticates request bodies is derived.
+        // Derive a separate key for request digests, so that no key has two uses.
         let derive = hmac::Key::new(hmac::HMAC_SHA256, &key);
         let mac = hmac::sign(&derive, b"steading request body 1");
         Ok(Self {
@@ -81,17 +84,18 @@ impl Sealer {
         })
     }
 
-    /// For another replica of the group: what one sealed all must open.
+    /// The raw key, for a joining coordinator. Every coordinator must be able to decrypt what
+    /// another has encrypted.
     pub(crate) const fn key(&self) -> &[u8; KEY_LEN] {
         &self.bytes
     }
 
-    /// Encrypts names and values.
+    /// Encrypts a submission's secrets, including their names.
     pub(crate) fn seal(&self, secrets: &BTreeMap<String, String>) -> Result<Vec<u8>, SecretsError> {
         self.encrypt(MAGIC, &[], serde_json::to_vec(secrets).map_err(|_| SecretsError::Seal)?)
     }
 
-    /// Decrypts what [`Sealer::seal`] made.
+    /// Decrypts the output of [`Sealer::seal`].
     pub(crate) fn open_sealed(
         &self,
         sealed: &[u8],
@@ -99,7 +103,7 @@ impl Sealer {
         serde_json::from_slice(&self.decrypt(MAGIC, &[], sealed)?).map_err(|_| SecretsError::Open)
     }
 
-    /// Encrypts a project's secret. It opens under this project and name alone.
+    /// Encrypts a project's secret. Decryption requires the same project and name.
     pub(crate) fn seal_value(
         &self,
         project: ProjectId,
@@ -109,7 +113,7 @@ impl Sealer {
         self.encrypt(&self.value_head(), format!("{project}/{name}").as_bytes(), value.into())
     }
 
-    /// Decrypts what [`Sealer::seal_value`] made.
+    /// Decrypts the output of [`Sealer::seal_value`].
     pub(crate) fn open_value(
         &self,
         project: ProjectId,
@@ -121,18 +125,19 @@ impl Sealer {
         String::from_utf8(plain).map_err(|_| SecretsError::Open)
     }
 
-    /// Tells of what [`Sealer::seal_value`] made whether another key did, as before a restore without keys.
+    /// Returns a test for whether an output of [`Sealer::seal_value`] was encrypted with a
+    /// different key, as after a restore without the old key.
     pub(crate) fn lost_values(&self) -> impl Fn(&[u8]) -> bool + use<> {
         let head = self.value_head();
         move |sealed| !sealed.starts_with(&head)
     }
 
-    /// Encrypts a key that signs identity tokens. It opens under this id alone.
+    /// Encrypts a signing key for identity tokens. Decryption requires the same `id`.
     pub(crate) fn seal_signing_key(&self, id: &str, key: &[u8]) -> Result<Vec<u8>, SecretsError> {
         self.encrypt(SIGNING_MAGIC, id.as_bytes(), key.to_vec())
     }
 
-    /// Decrypts what [`Sealer::seal_signing_key`] made.
+    /// Decrypts the output of [`Sealer::seal_signing_key`].
     pub(crate) fn open_signing_key(
         &self,
         id: &str,
@@ -141,7 +146,8 @@ impl Sealer {
         self.decrypt(SIGNING_MAGIC, id.as_bytes(), sealed)
     }
 
-    /// Encrypts a key or session of a forge. It opens for this address alone, and so is sent to no other.
+    /// Encrypts a forge's credentials or session. Decryption requires the same `url`, so the
+    /// credentials cannot be sent to another server.
     pub(crate) fn seal_for_forge(
         &self,
         url: &str,
@@ -151,7 +157,7 @@ impl Sealer {
         self.encrypt(FORGE_MAGIC, url.as_bytes(), plain)
     }
 
-    /// Decrypts what [`Sealer::seal_for_forge`] made.
+    /// Decrypts the output of [`Sealer::seal_for_forge`].
     pub(crate) fn open_for_forge<T: DeserializeOwned>(
         &self,
         url: &str,
@@ -165,7 +171,8 @@ impl Sealer {
         [VALUE_MAGIC, &self.body_name(&[b"mark of the key"])[..KEY_MARK_LEN]].concat()
     }
 
-    /// `head`, nonce, ciphertext and tag. The tag covers `head` and `owner`.
+    /// Returns `head`, nonce, ciphertext and tag, concatenated. The tag also authenticates `head`
+    /// and `owner`.
     fn encrypt(
         &self,
         head: &[u8],
@@ -185,8 +192,8 @@ impl Sealer {
         Ok(plain.map_err(|_| SecretsError::Open)?.to_vec())
     }
 
-    /// Names a request's body that may hold secrets. Keyed, since the name is
-    /// replicated and a plain hash would let its reader guess short secrets.
+    /// Computes an HMAC that identifies a request body, which may contain secrets. The result is
+    /// replicated, and a plain hash would allow short secrets to be guessed.
     pub(crate) fn body_name(&self, parts: &[&[u8]]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.mac);
         for part in parts {
@@ -211,7 +218,7 @@ fn read_key(path: &Path) -> Result<[u8; KEY_LEN], SecretsError> {
     bytes.try_into().map_err(|_| SecretsError::KeyLength { path: path.into() })
 }
 
-/// Stores the key that the group gave. One that is there already must be the same.
+/// Stores the key received from the cluster. An existing key file must contain the same key.
 pub(crate) fn store_key(path: &Path, key: &[u8]) -> Result<(), SecretsError> {
     let key: [u8; KEY_LEN] =
         key.try_into().map_err(|_| SecretsError::KeyLength { path: path.into() })?;
@@ -231,7 +238,7 @@ fn make_key(path: &Path) -> io::Result<[u8; KEY_LEN]> {
     Ok(key)
 }
 
-/// Half a key must never be found.
+/// Writes the key atomically, so that a crash cannot leave a partial key.
 fn write_key(path: &Path, key: &[u8; KEY_LEN]) -> io::Result<()> {
     steading_base::replace_durably(path, key, 0o600)
 }

@@ -1,4 +1,5 @@
-//! What was submitted: the blob that a run's every plan starts from.
+//! The submission: the stored document from which every plan of a run is computed. Also validates
+//! submit requests.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,29 +10,29 @@ use steading_model::{Digest, ProjectName, RequestId, Trust};
 use steading_pipeline::Part;
 use steading_proto::v1;
 
-/// Longest path, ref, repository or other name of a submission, bytes.
+/// Maximum length of a path, ref, repository or other name in a submission, in bytes.
 const TEXT_BYTES_MAX: usize = 4 << 10;
-/// Most bytes of all inputs, variables and secrets together. GitHub takes 48 KiB a
-/// secret; together with pipeline, overlay and event a message stays below 4 MiB.
+/// Maximum total size of each set of inputs, variables or secrets, in bytes. GitHub allows 48 KiB
+/// per secret. With the workflow, overlay and event, a request should stay below 4 MiB.
 const VALUES_BYTES_MAX: usize = 512 << 10;
-/// Most values of `--matrix`: each leg is compared with all.
+/// Maximum number of `--matrix` values, because every matrix job is compared with all of them.
 const MATRIX_VALUES_MAX: usize = 32;
 
-/// A submission as it is stored. Additive, like every document in the store. The maps are
-/// sorted, so that equal submissions are equal bytes.
+/// A submission as it is stored. As with every stored document, fields may only be added. The maps
+/// are sorted, so that equal submissions serialize to equal bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Submission {
     pub(crate) file: String,
     pub(crate) pipeline: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) overlay: Option<String>,
-    /// The texts of the pipelines that it calls, by their paths.
+    /// The texts of the reusable workflows that the workflow calls, by path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) called: BTreeMap<String, String>,
-    /// Root `Directory`, `HASH/SIZE`.
+    /// Digest of the source tree's root `Directory`, as `HASH/SIZE`.
     pub(crate) source: String,
     pub(crate) event_name: String,
-    /// An object.
+    /// The event's payload, a JSON object.
     pub(crate) event: serde_json::Value,
     #[serde(rename = "ref")]
     pub(crate) git_ref: String,
@@ -46,37 +47,38 @@ pub(crate) struct Submission {
     pub(crate) env: BTreeMap<String, String>,
     #[serde(default)]
     pub(crate) dirty: bool,
-    /// Names the sealed secrets, `HASH/SIZE`; empty where there are none.
+    /// Digest of the encrypted secrets, as `HASH/SIZE`. Empty if there are none.
     #[serde(default)]
     pub(crate) secrets: String,
-    /// What checkouts make a `.git` of, `HASH/SIZE`; empty where there is nothing.
+    /// Digest of the Git data from which a checkout creates `.git`, as `HASH/SIZE`. Empty if there
+    /// is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) git: String,
-    /// Where git finds the repository, if not where `repository` says.
+    /// The repository's Git URL. If empty, the URL is derived from `repository`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) repository_url: String,
-    /// Its project had secrets, and it is no stranger's.
+    /// Whether the project had secrets at admission and the run may use them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_secrets: bool,
-    /// Its ref is a trusted one, by a word that counts.
+    /// Whether this is a verified run on a trusted ref.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_protected: bool,
-    /// It is a job of a forge's CI.
+    /// Set for a job that a bridge took from a forge's own CI system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) of_forge: Option<OfForge>,
-    /// The forge that told of its event.
+    /// The forge that reported the run's event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) server: Option<Server>,
-    /// The mail address of who wrote its commit.
+    /// The email address of the commit's author.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) author: String,
-    /// What the pipeline's `run-name` came to.
+    /// The evaluated `run-name` of the workflow.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) run_name: String,
-    /// The variables of its project's environments.
+    /// The variables of the project's environments, by environment name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) environment_vars: BTreeMap<String, BTreeMap<String, String>>,
-    /// Those of `vars` that the submitter gave, and not the project.
+    /// The names in `vars` that came from the submitter instead of the project.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) own_vars: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -85,7 +87,7 @@ pub(crate) struct Submission {
     pub(crate) part: Part,
 }
 
-/// Stands for the run's number in its name, which is made before there is one.
+/// Placeholder for the run's ID in its name, which is evaluated before the ID is assigned.
 pub(crate) const RUN_STAND_IN: &str = "\u{fffc}";
 
 /// `github.server_url` and `github.api_url`.
@@ -95,18 +97,18 @@ pub(crate) struct Server {
     pub(crate) api_url: String,
 }
 
-/// What `stead promote` or `stead rollback` asked for.
+/// The order given by `stead promote` or `stead rollback`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ordered {
     pub(crate) by: String,
     pub(crate) environment: String,
-    /// `release-N`.
+    /// The release, as `release-N`.
     pub(crate) release: String,
     pub(crate) rollback: bool,
     pub(crate) supersede: bool,
 }
 
-/// Contexts as a forge has made them.
+/// The expression contexts that a forge supplied for a bridged job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct OfForge {
     pub(crate) github: serde_json::Value,
@@ -119,22 +121,22 @@ impl Submission {
     }
 }
 
-/// A request to submit, read and bounded.
+/// A submit request that has been parsed and checked against the size limits.
 #[derive(Debug)]
 pub(crate) struct Received {
     pub(crate) project: ProjectName,
     pub(crate) request_id: RequestId,
     pub(crate) source: Digest,
-    /// The source's repository, if it came along.
+    /// Digest of the source's Git repository, if one was uploaded.
     pub(crate) git: Option<Digest>,
     pub(crate) submission: Submission,
     pub(crate) secrets: BTreeMap<String, String>,
-    /// How far it is believed at most.
+    /// The highest trust level that the run may get.
     pub(crate) trust_max: Trust,
     pub(crate) ref_is_known: bool,
 }
 
-/// Why a request is not a submission. Always the sender's mistake.
+/// Why a submit request is invalid. Always a user error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SubmissionError {
     #[error("{0}")]
@@ -166,7 +168,7 @@ pub(crate) enum SubmissionError {
 }
 
 impl Received {
-    /// Reads a request.
+    /// Validates and converts a submit request.
     pub(crate) fn from_wire(request: v1::SubmitRequest) -> Result<Self, SubmissionError> {
         let project = match request.project.as_str() {
             "" => steading_core::PROJECT_DEFAULT.parse()?,
@@ -175,7 +177,8 @@ impl Received {
         let request_id = request.request_id.parse()?;
         let trust_max = match request.trust_max {
             0 => Trust::Trusted,
-            // What a later version calls less is not taken for more.
+            // Treat an unknown level from a newer client as the lowest, so that it can never grant
+            // more trust than intended.
             _ => request.trust_max().to_model().unwrap_or(Trust::Foreign),
         };
         let file = bounded("file", request.file)?;
@@ -231,7 +234,7 @@ impl Received {
 }
 
 impl Submission {
-    /// The document's bytes.
+    /// Serializes the submission as JSON.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("text and JSON values are always written")
     }
@@ -249,7 +252,8 @@ fn text(file: &str, bytes: Bytes) -> Result<String, SubmissionError> {
     })
 }
 
-/// Pipelines that the one of `pipeline_len` bytes calls. All travel in one message.
+/// Checks the called workflows. They travel in one message with the main workflow of `pipeline_len`
+/// bytes, and share its size limit.
 fn called(
     files: HashMap<String, String>,
     pipeline_len: usize,
@@ -271,7 +275,7 @@ fn part(jobs: Vec<String>, pairs: &[String]) -> Result<Part, SubmissionError> {
     if pairs.len() > MATRIX_VALUES_MAX {
         return Err(SubmissionError::MatrixValues(pairs.len()));
     }
-    // Empty ones count, too.
+    // Add one byte per entry, so that empty entries count too.
     let len = jobs.iter().chain(pairs).map(|text| text.len() + 1).sum();
     if len > TEXT_BYTES_MAX {
         return Err(SubmissionError::TooLong {
@@ -321,7 +325,7 @@ fn bounded(field: &'static str, value: String) -> Result<String, SubmissionError
     }
 }
 
-/// Entries whose names expressions use.
+/// Validates secrets or variables, whose names must be usable in expressions.
 fn entries(
     field: &'static str,
     map: impl IntoIterator<Item = (String, String)>,
@@ -334,7 +338,7 @@ fn entries(
     }
 }
 
-/// Whether a secret or variable can be called so.
+/// Whether `name` is a valid name for a secret or variable.
 pub(crate) fn is_entry_name(name: &str) -> bool {
     !name.is_empty()
         && !name.starts_with(|c: char| c.is_ascii_digit())

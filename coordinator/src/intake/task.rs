@@ -1,4 +1,4 @@
-//! The plan of a job that a forge has given to the farm.
+//! Plans a job that a bridge has taken from Gitea or Forgejo.
 
 use bytes::Bytes;
 use serde_json::Value;
@@ -9,7 +9,8 @@ use steading_pipeline::{RunName, Submission};
 use crate::intake::documents::{DocumentError, Parsed, ProjectDocuments};
 use crate::intake::planner::{Deploying, Results, plan, submission};
 
-/// Its one job, whose spec is durable. `results`: of the jobs that it needs. Blocks.
+/// Plans the task's only job and stores its specification durably. `results` holds the results of
+/// the jobs that it needs. Blocks.
 pub(crate) fn plan_task(
     documents: &ProjectDocuments,
     parsed: &Parsed,

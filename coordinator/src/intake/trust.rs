@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::intake::submission::{Received, Submission};
 
-/// Events that give a stranger's words, if only a name, to the code of a trusted ref.
+/// Events that pass untrusted input, even if only a user name, to code from a trusted ref.
 pub(crate) const EVENTS_OF_STRANGERS: [&str; 8] = [
     "pull_request_target",
     "issue_comment",
@@ -32,11 +32,12 @@ pub(crate) const EVENTS_OF_STRANGERS: [&str; 8] = [
     "watch",
 ];
 
-/// The run's place in the project, and what its submitter may not expect of that.
+/// Determines a submitted run's trust level and cache scope. Also returns a notice if the result
+/// may surprise the submitter.
 ///
 /// # Errors
 ///
-/// INVALID_ARGUMENT for an event that no trusted run can have yet.
+/// `INVALID_ARGUMENT` for a verified run of an event in `UNTRUSTED_INPUT_EVENTS`.
 pub(crate) fn tenancy(
     project: &Project,
     vouches: bool,
@@ -73,7 +74,7 @@ pub(crate) fn tenancy(
             format!("this run is not verified despite your `vouch` permission: {doubt}{whose}");
         return Ok((own(false), Some(told)));
     }
-    // The branch of a pull request may be called anything.
+    // A pull request is never trusted, because its branch can have any name.
     if submission.is_pull_request() {
         return Ok((Tenancy::new(project.id, Trust::Own, true, &pull_request(received)), whose));
     }
@@ -83,12 +84,13 @@ pub(crate) fn tenancy(
     }
 }
 
-/// That of a run whose ref and commit the project's own forge has told of.
+/// Determines the trust level and cache scope of a run whose ref and commit were reported by the
+/// project's own forge.
 pub(crate) fn of_event(project: &Project, received: &Received) -> Tenancy {
     let Submission { git_ref, event_name, .. } = &received.submission;
     let is_pull_request = received.submission.is_pull_request();
     let scope = if is_pull_request { &pull_request(received) } else { git_ref };
-    // A merge queue has what nobody has merged yet.
+    // A merge queue is not trusted, because it contains unmerged code.
     let is_trusted = !is_pull_request && event_name != "merge_group" && trusts(project, git_ref);
     match received.trust_max {
         Trust::Foreign => Tenancy::new(project.id, Trust::Foreign, false, scope),
@@ -101,23 +103,27 @@ pub(crate) fn of_event(project: &Project, received: &Received) -> Tenancy {
     }
 }
 
-/// What a forge says of a job of its own CI.
+/// A forge's description of a job in its own CI system.
 #[derive(Debug)]
 pub(crate) struct Origin<'a> {
     pub(crate) repository: &'a str,
-    /// Whose commit it is about; none where that repository was deleted.
+    /// The repository that the job's commit comes from. `None` if that repository was deleted.
     pub(crate) head: Option<&'a str>,
     pub(crate) actor: &'a str,
     pub(crate) event: &'a str,
     pub(crate) git_ref: &'a str,
-    /// The forge itself named this ref, and not only its runner.
+    /// Whether the forge itself confirmed the ref, and not only its runner.
     pub(crate) is_confirmed: bool,
-    /// The target of its pull request and the default branch, by their short names; may be empty.
+    /// The short names of the pull request's base branch and of the default branch. Either may be
+    /// empty.
     pub(crate) bases: [&'a str; 2],
 }
 
-/// How far such a job is believed, and whose caches it reads: first those that it writes. `is_foreign`: it runs
-/// among strangers, whoever's it is.
+/// Determines a bridged job's trust level and the cache scopes that it may read. The job writes to
+/// the first scope.
+///
+/// `is_foreign` means that the job runs on an agent for untrusted jobs, which makes it untrusted
+/// regardless of its source.
 pub(crate) fn of_forge(
     project: &Project,
     job: &Origin<'_>,
@@ -132,7 +138,8 @@ pub(crate) fn of_forge(
         () => Trust::Own,
     };
     let name = |git_ref: &str| format!("{} {git_ref}", job.repository.to_ascii_lowercase());
-    // Some events have the default branch as their ref, whoever caused them.
+    // Some events use the default branch as their ref, whoever triggered them. Such jobs write to a
+    // separate scope.
     let apart = match trust {
         Trust::Foreign => Some(format!("of {}", job.head.unwrap_or_default().to_ascii_lowercase())),
         Trust::Own if EVENTS_OF_STRANGERS.contains(&job.event) => Some(format!("on {}", job.event)),
@@ -147,13 +154,15 @@ pub(crate) fn of_forge(
     (trust, refs)
 }
 
-/// Why a word that was given on this submission would get it less today.
+/// Returns the reason if a verified submission would no longer get the same trust level under the
+/// project's current settings.
 pub(crate) fn withdrawn(
     state: &State,
     project: &Project,
     submission: &Submission,
 ) -> Option<String> {
-    // Only the farm itself names a server. It knows a repository there by its number, whatever that is called by now.
+    // Only submissions that the farm creates from events have a `server`. Their repository is
+    // matched by ID, which survives a rename.
     let is_its =
         |it: (&str, &Repository)| submission.event["repository"]["id"] == it.1.definition.id;
     let is_linked = submission.server.is_some() && state.repositories_of(project.id).any(is_its);
@@ -167,7 +176,7 @@ pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {
     project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref))
 }
 
-/// Why it is not known that what runs is what the ref has.
+/// Returns the reason if the submitted source cannot be verified as the content of its ref.
 fn doubt(project: &Project, received: &Received) -> Option<String> {
     let submission = &received.submission;
     if submission.dirty {
@@ -196,7 +205,8 @@ fn is_of_a_stranger(received: &Received) -> bool {
     submission.actor == DEPENDABOT || is_untrusted(&submission.event, &submission.repository)
 }
 
-/// What the runs of one pull request have in common. Not its branch: many forks call theirs alike.
+/// The cache scope shared by all runs of one pull request. It is not based on the branch, because
+/// many forks use the same branch names.
 fn pull_request(received: &Received) -> String {
     let submission = &received.submission;
     let by_ref = || submission.git_ref.strip_prefix("refs/pull/")?.split('/').next()?.parse().ok();

@@ -1,11 +1,11 @@
-//! The account of leases' deadlines: pure, on a clock that is passed in.
+//! Lease deadlines as pure logic. Callers pass in the time of one monotonic clock, with any zero
+//! point.
 //!
-//! A lease ends [`LEASE_MS`] after the last renewal that was acknowledged. The deadline is
-//! set before the acknowledgement leaves, and a lease that was chosen for expiry is never
-//! acknowledged again: the agent can never count on a lease that the log is about to end.
-//! Only who leads counts. Who stood still blames no agent.
+//! A lease expires [`LEASE_MS`] after its last acknowledged renewal. The deadline is extended
+//! before the acknowledgement is sent, and a lease selected for expiry is never acknowledged again.
+//! An agent therefore never relies on a lease that is about to be ended.
 //!
-//! Times are those of one monotonic clock, from wherever it began.
+//! Only the leader tracks deadlines. If the leader itself stalls, all deadlines restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,43 +15,45 @@ use steading_model::limits::LEASE_MS;
 
 pub(super) const LEASE: Duration = Duration::from_millis(LEASE_MS);
 
-/// How often deadlines are looked at while there are any, though none may be due.
+/// Maximum interval between checks while any deadline exists, so that a stall can be detected.
 const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
-/// A look that comes so long after the one before shows that this process stood still
-/// (stopped, swapped out, its disk stuck) and heard no renewal: no agent is to blame.
+/// A longer gap between two checks means that this process was stalled (stopped, swapped out or
+/// blocked on its disk). It could not receive renewals, so no agent is at fault.
 const STALL: Duration = Duration::from_secs(4);
 
-/// What a leader knows of the leases' time.
+/// The deadlines of all leases during one leader's term.
 #[derive(Debug, Default)]
 pub struct LeaseBook {
     deadlines: BTreeMap<Lease, Duration>,
     by_time: BTreeSet<(Duration, Lease)>,
-    /// Chosen for expiry; the proposal is on its way, and may yet be applied where its
-    /// answer was lost.
+    /// Leases selected for expiry. The proposal is in flight, and may still be applied even if its
+    /// response was lost.
     expiring: BTreeSet<Lease>,
-    /// When the deadlines were last looked at; none while there are none.
+    /// The time of the last check. `None` while there are no deadlines.
     looked: Option<Duration>,
-    /// The term in which this replica leads: only a leader counts.
+    /// The term in which this coordinator leads. `None` on a follower, which tracks no deadlines.
     term: Option<u64>,
 }
 
-/// What a look at the deadlines comes to.
+/// The result of checking the deadlines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Look {
-    /// These missed the deadlines of that term, and are to be ended by the log: until the
-    /// caller says [`LeaseBook::ended`] or [`LeaseBook::not_expired`] they are not renewed.
+    /// These leases missed their deadlines in `term`, and the caller must propose their expiry.
+    /// They cannot be renewed until the caller calls [`LeaseDeadlines::ended`] or
+    /// [`LeaseDeadlines::not_expired`].
     Overdue { term: u64, leases: Vec<Lease> },
-    /// Nothing is due; look again at this time at the latest.
+    /// No lease is overdue. Check again no later than this time.
     At(Duration),
-    /// There is nothing to look at until something changes.
+    /// There are no deadlines, so no check is needed until one is added.
     Never,
 }
 
 impl LeaseBook {
-    /// A lease was granted: it counts from now, whether its agent accepts or not. True where
-    /// it is the only one, so that whoever waits for none looks again: a new lease has the
-    /// latest deadline of all.
+    /// Starts a new lease's deadline, whether or not its agent accepts the lease.
+    ///
+    /// Returns true if it is the only deadline, in which case the caller must wake the waiting
+    /// task. Otherwise an earlier deadline already exists.
     pub fn granted(&mut self, now: Duration, lease: Lease) -> bool {
         if self.term.is_none() || self.deadlines.contains_key(&lease) {
             return false;
@@ -61,9 +63,8 @@ impl LeaseBook {
         first
     }
 
-    /// Prolongs those leases whose renewal is about to be acknowledged, and returns
-    /// them. One that is being expired is left out: its fate is the log's to tell. None
-    /// are, where this replica leads no longer.
+    /// Extends the leases whose renewal is about to be acknowledged, and returns them. Omits leases
+    /// that are being expired. Returns none if this coordinator is not the leader.
     pub fn renew(&mut self, now: Duration, leases: &[Lease]) -> Vec<Lease> {
         if self.term.is_none() {
             return Vec::new();
@@ -74,15 +75,16 @@ impl LeaseBook {
         renewed
     }
 
-    /// The lease is no more.
+    /// Stops tracking a lease that has ended.
     pub fn ended(&mut self, lease: Lease) {
         self.remove(lease);
         self.expiring.remove(&lease);
     }
 
-    /// A new leader's grace: every lease lasts one full time from now. Called once a term,
-    /// after this leader's first commit, with all leases of the state. Those that are
-    /// being expired are the sweep's to decide.
+    /// Gives every lease a full lease period from now, as a new leader's grace period. Leases that
+    /// are being expired are skipped.
+    ///
+    /// Call once per term, after the leader's first commit, with all leases in the state.
     pub fn begin_term(
         &mut self,
         now: Duration,
@@ -95,7 +97,7 @@ impl LeaseBook {
         self.count(now, leases);
     }
 
-    /// This replica leads no longer: the deadlines are another one's to keep.
+    /// Clears all deadlines when this coordinator stops leading.
     pub fn end_term(&mut self) {
         self.term = None;
         self.deadlines.clear();
@@ -103,8 +105,8 @@ impl LeaseBook {
         self.looked = None;
     }
 
-    /// Some changes were missed: what is held now begins to count, if it does not yet,
-    /// and what is no more does not any longer.
+    /// Reconciles the deadlines with the state's leases after effects were missed. New leases get a
+    /// deadline, ended leases are removed, and existing deadlines are unchanged.
     pub fn resync(&mut self, now: Duration, leases: &BTreeSet<Lease>) {
         if self.term.is_none() {
             return;
@@ -114,8 +116,8 @@ impl LeaseBook {
         self.count(now, leases.difference(&known).copied());
     }
 
-    /// These were not expired, and it is certain that they will not be: they count from
-    /// now, as if granted, since another leader may have renewed them meanwhile.
+    /// Restarts the deadlines of leases whose expiry has definitely not been applied. They get a
+    /// full period, because another leader may have renewed them.
     pub fn not_expired(&mut self, now: Duration, leases: &[Lease]) {
         for lease in leases {
             if self.expiring.remove(lease) && self.term.is_some() {
@@ -124,9 +126,9 @@ impl LeaseBook {
         }
     }
 
-    /// What is due, at most `max`.
+    /// Selects up to `max` overdue leases for expiry, or returns when to check again.
     ///
-    /// Where this process itself stood still, every lease begins anew, as in a new term.
+    /// If this process was stalled, all deadlines restart first, as in a new term.
     pub fn look(&mut self, now: Duration, max: usize) -> Look {
         self.forgive_stall(now);
         let due = self.take_overdue(now, max);

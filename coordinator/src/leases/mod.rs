@@ -1,4 +1,5 @@
-//! Deadlines of leases, in the leader's memory: [`LeaseBook`], and who waits for it.
+//! Tracks lease deadlines in the leader's memory. [`LeaseDeadlines`] has the logic, and this module
+//! adds a clock, a lock and a way to wait for overdue leases.
 
 mod book;
 
@@ -12,13 +13,14 @@ use tokio::time::Instant;
 
 pub use book::{LeaseBook, Look};
 
-/// What this leader knows of the leases' time. What each does stands at [`LeaseBook`].
+/// The lease deadlines of the current leader. See [`LeaseDeadlines`] for the meaning of each
+/// method.
 #[derive(Debug)]
 pub(crate) struct Leases {
     book: Mutex<LeaseBook>,
-    /// When its clock began.
+    /// The zero point of the clock passed to [`LeaseDeadlines`].
     began: Instant,
-    /// The earliest deadline may have changed.
+    /// Notified when the earliest deadline may have changed.
     changed: Notify,
 }
 
@@ -59,9 +61,8 @@ impl Leases {
         self.change(|book, now| book.not_expired(now, leases));
     }
 
-    /// Waits until leases are overdue and marks them as expiring, until the caller says
-    /// [`Leases::ended`] or [`Leases::not_expired`]. At most `max`, with the term whose
-    /// deadlines they missed.
+    /// Waits until leases are overdue, and returns up to `max` of them with the current term. They
+    /// stay marked as expiring until the caller calls [`Leases::ended`] or [`Leases::not_expired`].
     pub(crate) async fn overdue(&self, max: usize) -> (u64, Vec<Lease>) {
         loop {
             let look = self.book.lock().look(self.now(), max);
@@ -78,7 +79,7 @@ impl Leases {
 
     fn change<T>(&self, change: impl FnOnce(&mut LeaseBook, Duration) -> T) -> T {
         let mut book = self.book.lock();
-        // Read under the lock, so that it never goes backwards in the book.
+        // Read the clock under the lock, so that the times passed in never go backwards.
         let done = change(&mut book, self.now());
         drop(book);
         self.changed.notify_one();
@@ -124,7 +125,8 @@ mod tests {
         let leases = leading();
         leases.granted(lease(1));
         let (_, overdue) = leases.overdue(10).await;
-        // A resync meanwhile changes nothing: the proposal may be applied yet.
+        // A lease stays marked as expiring across a new term, because the proposal may still be
+        // applied.
         leases.begin_term(1, [lease(1)]);
         assert_eq!(leases.renew(&[lease(1)]), []);
         leases.not_expired(&overdue);

@@ -1,3 +1,6 @@
+//! Tests appending to live logs, resuming after a restart, truncation when space is short, and
+//! cleanup.
+
 use super::*;
 
 const RUN: RunId = RunId::from_counter(1);
@@ -7,7 +10,7 @@ const WORK: Work = Work { job: JobId::from_counter(2), attempt: 1 };
 fn an_append_is_taken_as_far_as_it_is_new() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
-    // (offset, data) -> acknowledged
+    // Each case is the offset, the data and the expected acknowledgement.
     for (offset, data, want) in
         [(0, "hello ", 6), (0, "hello w", 7), (3, "lo", 7), (9, "beyond", 7), (7, "orld", 11)]
     {
@@ -40,7 +43,7 @@ fn a_follower_hears_of_appends_and_of_the_end() {
     assert!(follower.has_changed().unwrap());
     follower.mark_unchanged();
     logs.finish(WORK, &BTreeMap::new()).unwrap();
-    // Either a last change or a closed channel: nobody waits for ever.
+    // The reader must be woken, by either a final change or a closed channel.
     assert!(follower.has_changed().is_err() || follower.borrow_and_update().ge(&2));
 }
 

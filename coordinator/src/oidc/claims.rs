@@ -1,5 +1,7 @@
-//! What a job's identity token says. Clouds hand out rights for it, so it says nothing that is a
-//! submitter's mere word: such a claim is left out, and a condition on it fails.
+//! Builds the claims of a job's identity token.
+//!
+//! Cloud providers grant permissions based on these claims, so the token omits every value that the
+//! farm cannot verify. A trust policy that requires an omitted claim then fails.
 
 use serde_json::{Value, json};
 use steading_core::{Project, Tenancy};
@@ -9,13 +11,14 @@ use steading_pipeline::job::JobSpec;
 
 use crate::intake::submission::Submission;
 
-/// How long a token lasts, seconds.
+/// Token lifetime, in seconds.
 const TOKEN_S: u64 = 600;
 
-/// How far the clock of who reads a token may be behind, seconds.
+/// How far the verifier's clock may be behind, in seconds. The `nbf` claim is backdated by this
+/// much.
 const SKEW_S: u64 = 60;
 
-/// All that a token may have.
+/// The names of all claims that a token may contain.
 pub(super) const NAMES: &[&str] = &[
     "iss",
     "aud",
@@ -44,21 +47,21 @@ pub(super) const NAMES: &[&str] = &[
     "job_workflow_ref",
 ];
 
-/// The job that a token is about.
+/// The job that a token describes.
 pub(crate) struct Subject<'a> {
     pub(crate) project: &'a Project,
     pub(crate) tenancy: &'a Tenancy,
     pub(crate) submitted_by: &'a Principal,
-    /// The run's number, and how often it began.
+    /// The run's number and attempt.
     pub(crate) run: (u64, u32),
     pub(crate) submission: &'a Submission,
-    /// The pipeline's title.
+    /// The workflow's name.
     pub(crate) workflow: &'a str,
     pub(crate) spec: &'a JobSpec,
 }
 
 impl Subject<'_> {
-    /// The claims of the token `id` that is made `now_s` seconds after the Unix epoch.
+    /// Returns the claims for a token with the ID `id`, issued at Unix time `now_s`.
     pub(crate) fn claims(&self, issuer: &str, audience: &str, id: &str, now_s: u64) -> Value {
         let mut claims = json!({
             "iss": issuer,
@@ -86,7 +89,8 @@ impl Subject<'_> {
         claims
     }
 
-    /// Each of the three kinds begins otherwise, so that no pattern for one covers another.
+    /// Builds the `sub` claim. Its three forms have different prefixes (`submit:`, `repo:`,
+    /// `project:`), so a pattern for one form cannot match another.
     fn sub(&self) -> String {
         let Project { name, id, .. } = self.project;
         let project = format!("{}@{}", part(name.as_str()), id.counter());
@@ -106,19 +110,21 @@ impl Subject<'_> {
 
     fn vouched_for(&self) -> [(&'static str, Option<String>); 11] {
         let Submission { event_name, actor, sha, git_ref, file, .. } = self.submission;
-        // The branch of a pull request may be called anything.
+        // A pull request's branch can have any name, so only a `refs/pull/` ref is included.
         let is_named = !self.submission.is_pull_request() || git_ref.starts_with("refs/pull/");
         let git_ref = is_named.then_some(git_ref);
         let ref_type =
             git_ref.map(|it| if it.starts_with("refs/tags/") { "tag" } else { "branch" });
         let repository = self.repository();
-        // Whoever pushes names the files.
+        // Escape `@`, because anyone who can push controls the file names.
         let own =
             |file: &str| Some(format!("{}/{}@{}", repository?, file.replace('@', "%40"), git_ref?));
-        // `OWNER/REPO/PATH@REF`. A file of the source ends as one, whatever else is in its name.
+        // A remote workflow has the form `OWNER/REPO/PATH@REF`. A name that ends in a YAML
+        // extension is a local file, even if it contains `@`.
         let called = &self.spec.file;
         let is_own = called == file || steading_pipeline::is_yaml(called);
-        // With these the caller changes what a workflow of another repository does.
+        // An overlay, extra variables or a lock file can change what a remote workflow does, so the
+        // token then omits that workflow's name.
         let Submission { overlay, called: files, env, .. } = self.submission;
         let is_as_written = overlay.is_none() && env.is_empty() && !files.contains_key(LOCK_FILE);
         [
@@ -139,20 +145,23 @@ impl Subject<'_> {
         ]
     }
 
-    /// As an admin has it in the project.
+    /// Returns the repository as an admin spelled it in the project, or `None` if the project does
+    /// not list it.
     fn repository(&self) -> Option<&str> {
         let mut listed = self.project.repositories.iter().map(String::as_str);
         listed.find(|listed| listed.eq_ignore_ascii_case(&self.submission.repository))
     }
 
-    /// One without rules takes any branch.
+    /// Returns the environment only for trusted runs, because an environment without rules accepts
+    /// any branch.
     fn environment(&self) -> Option<&str> {
         let environment = self.spec.environment.as_ref();
         environment.filter(|_| self.tenancy.trust == Trust::Trusted).map(|it| it.name.as_str())
     }
 }
 
-/// Cannot be taken for several parts of a subject. GitHub writes a colon so, too.
+/// Escapes `%` and `:`, so that `text` cannot be read as several parts of a subject. GitHub escapes
+/// colons in the same way.
 fn part(text: &str) -> String {
     text.replace('%', "%25").replace(':', "%3A")
 }
@@ -236,7 +245,7 @@ mod tests {
         }
     }
 
-    /// Of a trusted push to main, after the change.
+    /// Returns the claims for a trusted push to `main`, modified by `change`.
     fn claims(change: impl FnOnce(&mut Case)) -> Value {
         let id = ProjectId::from_counter(7);
         let mut case = Case {

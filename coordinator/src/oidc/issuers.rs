@@ -1,4 +1,4 @@
-//! Whom a token of another system stands for.
+//! Verifies identity tokens from external OIDC issuers, and maps each token to a client.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,9 +10,9 @@ use steading_model::limits::head;
 
 use super::jwt::Shown;
 
-/// Claims that tell one customer of an issuer from another: everybody's, GitHub's and Forgejo's,
-/// GitLab's and ours, Buildkite's, CircleCI's, Bitbucket's. Not `job_workflow_ref`: anybody can call a
-/// public workflow.
+/// Claims that distinguish one customer of an issuer from another. The list covers the standard
+/// `sub` claim, GitHub, Forgejo, GitLab, Steading, Buildkite, CircleCI and Bitbucket. It excludes
+/// `job_workflow_ref`, because anyone can call a public workflow.
 const SPECIFIC: [&str; 14] = [
     "sub",
     "repository_id",
@@ -30,17 +30,18 @@ const SPECIFIC: [&str; 14] = [
     "repositoryUuid",
 ];
 
-/// How far the issuer's clock may be ahead, seconds.
+/// How far the issuer's clock may be ahead, in seconds.
 const SKEW_S: f64 = 60.0;
 
-/// Of what a stranger wrote, how much is logged, bytes.
+/// Maximum length of an untrusted claim value in the log.
 const LOGGED_BYTES: usize = 200;
 
-/// Whether these claims keep the issuer's other customers out, who can ask for any audience.
+/// Checks that the required claims exclude the issuer's other customers. The audience alone is not
+/// enough, because any customer can request any audience.
 ///
 /// # Errors
 ///
-/// What to say instead.
+/// A message that explains how to fix the claims.
 pub(crate) fn check_claims(claims: &BTreeMap<String, String>) -> anyhow::Result<()> {
     if let Some((name, _)) = claims.iter().find(|(_, it)| it.is_empty() || it.contains('*')) {
         bail!("claim `{name}` is empty or contains a wildcard: claims must match exactly");
@@ -53,12 +54,13 @@ pub(crate) fn check_claims(claims: &BTreeMap<String, String>) -> anyhow::Result<
     Ok(())
 }
 
-/// The issuer whose claims the token has, with its name: of several the one with most claims, then
-/// the first. `now_s`: seconds since the Unix epoch.
+/// Verifies `token` at Unix time `now_s`, and returns the matching issuer with its name. If several
+/// issuers match, the one that requires the most claims wins, and then the first.
 ///
 /// # Errors
 ///
-/// Why there is none. For the log: whoever shows a token learns nothing of who is let in.
+/// The reason for rejection. Log the reason but do not return it to the caller, because it reveals
+/// the issuer configuration.
 pub(crate) fn issuer_of<'a>(
     issuers: impl Iterator<Item = (&'a str, &'a Issuer)>,
     token: &str,

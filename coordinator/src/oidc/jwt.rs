@@ -1,5 +1,5 @@
-//! JSON Web Tokens (RFC 7519) and their keys (RFC 7517), with RS256 and nothing else: a token cannot
-//! choose how it is checked, nor say where keys are.
+//! JSON Web Tokens (RFC 7519) and JSON Web Keys (RFC 7517). Only RS256 is supported, so a token can
+//! choose neither its verification algorithm nor the source of its keys.
 
 use anyhow::{Context as _, bail, ensure};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -13,16 +13,16 @@ use steading_core::PublicKey;
 
 pub(super) const ALGORITHM: &str = "RS256";
 
-/// Longest token that is looked at, bytes.
+/// Maximum size of a token.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// Longest set of keys, bytes: they may come with their certificates.
+/// Maximum size of a key set. The limit is generous because keys may include their certificates.
 const JWKS_BYTES_MAX: usize = 256 << 10;
 
-/// Of the keys that are taken, bytes: 2,048 to 8,192 bits.
+/// Accepted RSA modulus sizes, in bytes: 2,048 to 8,192 bits.
 const MODULUS_BYTES: std::ops::RangeInclusive<usize> = 256..=1_024;
 
-/// A token as somebody showed it. Nothing in it is true before [`Shown::is_signed_by`].
+/// A parsed but unverified token. Do not trust its claims until `is_signed_by` succeeds.
 pub(super) struct Shown<'a> {
     pub(super) key_id: Option<String>,
     pub(super) claims: Map<String, Value>,
@@ -31,9 +31,11 @@ pub(super) struct Shown<'a> {
 }
 
 impl<'a> Shown<'a> {
+    /// Parses a token without verifying its signature.
+    ///
     /// # Errors
     ///
-    /// Why it is no token that could be checked.
+    /// The token is too long, malformed, or not signed with plain RS256.
     pub(super) fn read(token: &'a str) -> Result<Self, &'static str> {
         const FORM: &str = "the token is not a valid JSON Web Token";
         if token.len() > TOKEN_BYTES_MAX {
@@ -59,7 +61,8 @@ impl<'a> Shown<'a> {
     }
 }
 
-/// The token that says these claims. `key_id`: empty where its reader knows of one key alone.
+/// Creates a signed token with these claims. Pass an empty `key_id` if the verifier has only one
+/// key.
 pub(crate) fn sign(key: &KeyPair, key_id: &str, claims: &Value) -> anyhow::Result<String> {
     let mut header = json!({"alg": ALGORITHM, "typ": "JWT"});
     if !key_id.is_empty() {
@@ -71,7 +74,7 @@ pub(crate) fn sign(key: &KeyPair, key_id: &str, claims: &Value) -> anyhow::Resul
     Ok(format!("{signed}.{}", BASE64.encode(signature)))
 }
 
-/// A key under its thumbprint (RFC 7638).
+/// Builds a public key whose ID is its RFC 7638 thumbprint.
 pub(super) fn named(modulus: &[u8], exponent: &[u8]) -> PublicKey {
     let (modulus, exponent) = (unsigned(modulus), unsigned(exponent));
     let (n, e) = (BASE64.encode(&modulus), BASE64.encode(&exponent));
@@ -87,11 +90,11 @@ pub(super) fn write_jwks<'a>(keys: impl Iterator<Item = &'a PublicKey>) -> Value
     json!({"keys": keys.map(jwk).collect::<Vec<_>>()})
 }
 
-/// The keys of a set that RS256 can be checked with.
+/// Returns the RS256 verification keys in a JSON Web Key Set.
 ///
 /// # Errors
 ///
-/// It is no set, or has no such key.
+/// `text` is not a key set, or contains no usable key.
 pub(crate) fn read_jwks(text: &str) -> anyhow::Result<Vec<PublicKey>> {
     let keys = usable_keys(text)?;
     ensure!(!keys.is_empty(), "the key set has no RS256 key of 2,048 to 8,192 bits");

@@ -15,11 +15,13 @@ use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 use super::{claims, jwt};
 use crate::intake::secrets::Sealer;
 
-/// Below the issuer's URL: what OpenID Connect Discovery prescribes, and where GitHub has its keys.
+/// Paths below the issuer's URL. OpenID Connect Discovery prescribes the first, and the second
+/// matches GitHub's.
 const CONFIGURATION: &str = ".well-known/openid-configuration";
 const JWKS: &str = ".well-known/jwks";
 
-/// A new key: its public half, and the other one sealed. Computes for some tenths of a second.
+/// Generates a signing key, and returns the public key and the encrypted private key. Takes several
+/// hundred milliseconds of CPU time.
 pub(crate) fn new_key(sealer: &Sealer) -> anyhow::Result<(PublicKey, Vec<u8>)> {
     let pair = KeyPair::generate(KeySize::Rsa2048)?;
     let public = public_half(&pair)?;
@@ -27,7 +29,7 @@ pub(crate) fn new_key(sealer: &Sealer) -> anyhow::Result<(PublicKey, Vec<u8>)> {
     Ok((public, sealed))
 }
 
-/// The token that says these claims. Computes for some milliseconds.
+/// Creates a signed token with these claims. Takes a few milliseconds of CPU time.
 pub(crate) fn sign(sealer: &Sealer, key: &SigningKey, claims: &Value) -> anyhow::Result<String> {
     let private = sealer.open_signing_key(&key.public.id, &key.sealed).context(
         "cannot decrypt the farm's signing key, which happens after a restore without \
@@ -36,7 +38,8 @@ pub(crate) fn sign(sealer: &Sealer, key: &SigningKey, claims: &Value) -> anyhow:
     jwt::sign(&KeyPair::from_pkcs8(&private)?, &key.public.id, claims)
 }
 
-/// What has to lie below the issuer's URL, by path. The keys come first, for the other names them.
+/// Returns the documents to publish below the issuer's URL, with their paths. The key set comes
+/// first, because the configuration refers to it.
 pub(crate) fn documents(issuer: &str, keys: &[&SigningKey]) -> [(&'static str, Value); 2] {
     let configuration = json!({
         "issuer": issuer,

@@ -1,5 +1,9 @@
-//! OpenID Connect, both ways. Out: the farm signs what it knows of a job (`claims`) with a key that
-//! operators publish (`keys`). In: a token that another system signed stands for a client (`issuers`).
+//! OpenID Connect, in both directions.
+//!
+//! - As a provider, the farm signs facts about a job (`claims`) with a key that operators publish
+//!   (`signing_keys`).
+//! - As a relying party, the farm accepts another system's token as proof of a client's identity
+//!   (`issuers`).
 
 mod claims;
 mod issuers;

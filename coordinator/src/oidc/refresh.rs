@@ -18,7 +18,7 @@ use super::jwt::usable_keys;
 use crate::config::check_issuer;
 use crate::replica::Replica;
 
-/// Pause between refreshes, and before the next try if a refresh failed.
+/// Interval between refreshes. A failed refresh is retried after `RETRY`.
 const PERIOD: Duration = Duration::from_hours(1);
 const RETRY: Duration = Duration::from_mins(5);
 
@@ -46,11 +46,11 @@ pub async fn fetch_jwks(url: &str) -> anyhow::Result<String> {
     String::from_utf8(answer.body).context("the key set is not valid UTF-8")
 }
 
-/// Refreshes the keys whenever this replica leads. Runs until it is dropped.
+/// Refreshes the keys whenever this replica is the leader. Runs until the future is dropped.
 ///
 /// # Errors
 ///
-/// None: a refresh that fails is tried again.
+/// Never fails. A failed refresh is logged and retried.
 pub(crate) async fn keep_keys_current(replica: Replica) -> anyhow::Result<()> {
     let mut standing = replica.standing();
     loop {

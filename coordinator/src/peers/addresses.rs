@@ -1,12 +1,17 @@
-//! Replicas that have new addresses find each other in their object store. Only a leader can note an
-//! address, and without them there is none; and who was away knows nothing of what it noted.
+//! Lets replicas whose addresses have changed find each other through the object store.
 //!
-//! 1. Each writes there where it is, soon after its start.
-//! 2. While it knows no leader, it reads that of those whom it does not reach, and tries it beside their rows.
-//! 3. What is true no more is tried in vain, and harms nobody: who answers has to show that it is
-//!    the replica that was meant.
-//! 4. Neither is done while a peer knows another process as this replica: copies of all directories of a
-//!    farm that runs would find each other, and be a second farm. Those that do not reach the first one still are.
+//! Only a leader can record a new address in the state, but no leader can be elected while the
+//! replicas cannot reach each other. A replica that was offline also misses the address changes
+//! made in the meantime.
+//!
+//! - Each replica writes its address to the object store shortly after startup.
+//! - While a replica has no leader, it reads the addresses of unreachable peers, and tries them in
+//!   addition to the addresses in the state.
+//! - A stale address is harmless, because the responding process must prove that it is the intended
+//!   replica.
+//! - Reads and writes pause while a peer reports this replica as a duplicate. Otherwise copies of
+//!   all data directories of a running farm would find each other and form a second farm. Copies
+//!   that cannot reach the original farm can still do so.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,22 +22,22 @@ use steading_proto::endpoint::Endpoint;
 use super::Peers;
 use super::link::Place;
 
-/// Before the first period: by then the peers have answered, if they are where they were.
+/// Initial delay, which gives peers at unchanged addresses time to respond.
 const FIRST: Duration = Duration::from_secs(2);
 
-/// Between two looks.
+/// Interval between address lookups.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// After one that failed.
+/// Backoff after an object store error.
 const FAILED_PAUSE: Duration = Duration::from_secs(10);
 
 pub(crate) const FOLDER: &str = "addresses";
 
-/// Until it is dropped.
+/// Publishes this replica's address and looks up those of its peers, until the future is dropped.
 ///
 /// # Errors
 ///
-/// None: what fails is tried again.
+/// Never fails. Object store errors are retried.
 pub(crate) async fn keep(peers: Arc<Peers>, origin: Origin) -> anyhow::Result<()> {
     let (mut is_written, mut is_told) = (false, false);
     tokio::time::sleep(FIRST).await;
@@ -42,9 +47,9 @@ pub(crate) async fn keep(peers: Arc<Peers>, origin: Origin) -> anyhow::Result<()
             continue;
         }
         let is_lost = peers.replica.standing().borrow().leader.is_none();
-        // A store that is full can still be read.
+        // Read independently of writing, because a full store can still be read.
         let mut done = if is_lost { look(&peers, &origin).await } else { Ok(()) };
-        // Who is alone is looked for by nobody.
+        // A single replica has no peers that need its address.
         if !is_written && !peers.replica.membership().is_alone(peers.me.id) {
             let (name, said) = ([FOLDER, &peers.me.storage_id], peers.me.endpoint.clone());
             let written = origin.put_object(&name, said.into()).await;
@@ -74,7 +79,7 @@ async fn look(peers: &Peers, origin: &Origin) -> Result<(), OriginError> {
         }
         let Some(said) = origin.object(&[FOLDER, &row.storage_id]).await? else { continue };
         let said = String::from_utf8_lossy(&said).into_owned();
-        // No way that is less protected than the one it had.
+        // Accept only the same kind of endpoint, so that a connection cannot be downgraded.
         let ways = said.parse::<Endpoint>().ok().zip(row.endpoint.parse().ok());
         if ways.is_some_and(|(new, old)| new.is_like(&old)) {
             link.was_heard_from(Place { endpoint: said, storage_id: row.storage_id.clone() });

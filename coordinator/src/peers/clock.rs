@@ -1,18 +1,19 @@
-//! Whether this replica's clock is fit to stamp entries: how far those of its peers are
-//! ahead, as pings show it. Pure.
+//! Estimates clock skew between replicas from pings, and decides whose clock is too far off to
+//! timestamp log entries. All functions are pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How far a clock may be off the median of the group's, milliseconds.
+/// Maximum allowed difference between a replica's clock and the cluster's median.
 pub(crate) const CLOCK_OFF_MS_MAX: i64 = 1_000;
 
-/// A round trip above this tells too little of a clock, milliseconds.
+/// Pings with a longer round trip are too imprecise for measuring clock skew.
 pub(crate) const ROUND_TRIP_MS_MAX: u64 = 500;
 
-/// How far a peer's clock is ahead of ours, if the ping was quick enough to tell. It read
-/// its clock somewhere between the two times; half way is half the round trip off at most.
+/// Estimates how far a peer's clock is ahead of the local clock, or returns `None` if the ping was
+/// too slow. The estimate assumes that the peer read its clock at the midpoint, so its error is at
+/// most half the round trip.
 pub(crate) fn ahead_ms(sent_ms: u64, peer_ms: u64, received_ms: u64) -> Option<i64> {
-    // Ours may have been set back in between.
+    // The local clock may have been set back during the ping.
     let round_trip = received_ms.checked_sub(sent_ms)?;
     if round_trip > ROUND_TRIP_MS_MAX {
         return None;
@@ -21,8 +22,8 @@ pub(crate) fn ahead_ms(sent_ms: u64, peer_ms: u64, received_ms: u64) -> Option<i
     i64::try_from(peer_ms).ok()?.checked_sub(here)
 }
 
-/// Whose clock is off the median of the group's, `me` among them. `ahead_ms`: by how
-/// much each peer's is ahead of ours.
+/// Returns the replicas, possibly including `me`, whose clock is too far from the median.
+/// `ahead_ms` holds each peer's offset from the local clock.
 pub(crate) fn who_is_off(me: u64, ahead_ms: &BTreeMap<u64, i64>) -> BTreeSet<u64> {
     let mut clocks = ahead_ms.clone();
     clocks.insert(me, 0);
@@ -30,8 +31,8 @@ pub(crate) fn who_is_off(me: u64, ahead_ms: &BTreeMap<u64, i64>) -> BTreeSet<u64
     clocks.iter().filter_map(off).collect()
 }
 
-/// Of two clocks in the middle the one nearer to it counts: a lone peer proves nothing
-/// against it.
+/// Whether `clock` is too far from the median. With an even number of clocks, the nearer of the two
+/// middle values is used, so a single peer cannot outvote this clock.
 fn is_off<'a>(clock: i64, all: impl Iterator<Item = &'a i64>) -> bool {
     let mut all: Vec<i64> = all.map(|other| other.saturating_sub(clock)).collect();
     all.sort_unstable();
@@ -76,7 +77,7 @@ mod tests {
         assert_eq!(ahead_ms(0, u64::MAX, 0), None);
     }
 
-    /// We are 1, the peers 2, 3 and so on.
+    /// The local replica has ID 1, and the peers have IDs from 2 upwards.
     fn check(ahead_ms: &[i64], want: &[u64]) {
         let ahead = (2..).zip(ahead_ms.iter().copied()).collect();
         assert_eq!(who_is_off(1, &ahead), want.iter().copied().collect(), "{ahead_ms:?}");

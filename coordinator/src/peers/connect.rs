@@ -1,4 +1,4 @@
-//! Ways to another coordinator: the one place where replicas dial.
+//! Creates gRPC channels to other coordinators. Every connection between replicas is opened here.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use tonic::transport::Channel;
 use crate::answer::invalid;
 use crate::identity::Secured;
 
-/// Dials other coordinators as this one, with its certificate once it has one.
+/// Connects to other coordinators, using this coordinator's certificate for TLS endpoints.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialler {
     pub(crate) secured: Secured,
-    /// Of one that is about to join.
+    /// The identity of a coordinator that is still joining. It takes precedence over `secured`.
     pub(crate) identity: Option<Arc<tls::Identity>>,
 }
 
 impl Dialler {
-    /// A channel to `endpoint`. It connects when it is first used, and again whenever it broke.
+    /// Returns a channel to `endpoint` that connects on first use and reconnects automatically.
     ///
     /// # Errors
     ///
@@ -28,7 +28,7 @@ impl Dialler {
         self.channel_with(endpoint, Windows::FAST).map_err(invalid)
     }
 
-    /// The same with other windows.
+    /// Like `channel`, but with the given HTTP/2 flow-control windows.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
-//! The connection to one peer: kept warm, and made again as soon as it can be.
+//! The persistent connection to one peer, with health pings and fast reconnection.
 //!
-//! Nothing that is sent is acknowledged here. When the connection breaks, what waited
-//! for it is dropped and Raft is told that the peer cannot be reached: it then probes
-//! until an answer comes, and repeats what is missing.
+//! This layer has no acknowledgements. When the connection breaks, queued messages are dropped and
+//! the peer is reported to Raft as unreachable. Raft then probes the peer and resends the missing
+//! entries.
 
 use std::io;
 use std::sync::Arc;
@@ -25,66 +25,68 @@ use super::outbox::Outbox;
 use super::{MESSAGE_BYTES_MAX, Me, clock};
 use crate::replica::Replica;
 
-/// How often the peer is asked for a sign of life.
+/// Interval between pings.
 const PING_PERIOD: Duration = Duration::from_millis(500);
 
-/// How long it may take to give one. A stopped process keeps its connections open, and
-/// is as good as gone.
+/// Ping timeout. It detects a suspended process, whose connections stay open.
 const PING_MAX: Duration = Duration::from_secs(2);
 
-/// Pause between the starts of two attempts to connect: a peer that comes back must not
-/// miss the election that its absence caused.
+/// Interval between connection attempts. It is short, so that a returning peer does not miss the
+/// election that its absence caused.
 const ATTEMPT_PERIOD: Duration = Duration::from_millis(50);
 
-/// The same for a peer that is there and does not want to hear from us.
+/// Interval between connection attempts while the peer is reachable but rejects this replica.
 const REFUSED_PERIOD: Duration = Duration::from_secs(1);
 
-/// Attempts that are under way at once: where packets vanish, one that was made before
-/// the network healed would wait for TCP's next try, a new one gets through at once.
+/// Maximum number of concurrent connection attempts. After packet loss ends, an older attempt would
+/// wait for TCP's next retransmission, but a new attempt succeeds at once.
 const ATTEMPTS_MAX: usize = 8;
 
-/// How long one attempt may take, its first ping included.
+/// Timeout for a connection attempt, including its first ping.
 const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
-/// One at a time may take this long: the peer may be far away, or busy.
+/// A longer timeout that one attempt at a time gets, in case the peer is distant or busy.
 const PATIENT_ATTEMPT_MAX: Duration = Duration::from_secs(5);
 
-/// So many attempts are told that another process is this replica before it is believed: more than fit
-/// into the time in which a peer misses the one before. They are counted, for that peer's clock may have stood still.
+/// Number of "duplicate replica" rejections after which this process concludes that it is a
+/// duplicate. It exceeds the attempts that fit into the time a peer needs to notice that the
+/// previous process is gone. Attempts are counted instead of time, because the peer's clock may
+/// have been suspended.
 const DOUBLED_AFTER: u128 =
     (4 * PING_PERIOD.as_millis() + PING_MAX.as_millis()) / ATTEMPT_PERIOD.as_millis();
 
-/// Most that a pause is lengthened at random, milliseconds.
+/// Maximum random delay added between connection attempts.
 const JITTER_MS_MAX: u64 = 25;
 
-/// No clock was read yet.
+/// Value of `ahead_ms` before the first clock measurement.
 const CLOCK_UNKNOWN: i64 = i64::MIN;
 
-/// One peer.
+/// The connection to one peer, and the peer's last reported status.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) peer: u64,
     pub(crate) outbox: Outbox,
     places: Mutex<Places>,
-    /// The places changed.
+    /// Notified when the peer's addresses change.
     moved: Notify,
     started: Instant,
-    /// When the last ping came back, milliseconds after `started`; 0 if none did.
+    /// The time of the last ping response, in milliseconds after `started`, or 0 if the peer has
+    /// never responded.
     answered_ms: AtomicU64,
-    /// By how much its clock is ahead, as the last quick ping said.
+    /// How far the peer's clock is ahead, according to the last sufficiently fast ping.
     ahead_ms: AtomicI64,
-    /// As the last ping said.
+    /// The disk status from the last ping response.
     disk: Mutex<Option<v1::Disk>>,
     pub(super) origin_error: Mutex<String>,
     pub(super) signed: Mutex<Signed>,
-    /// The incarnation that answers, and where, while the connection stands.
+    /// The peer's incarnation and endpoint while the connection is up.
     reached: Mutex<Option<(u64, String)>>,
-    /// When it last said that another process is this replica.
+    /// When the peer last reported that another process runs as this replica.
     doubled: Mutex<Option<Instant>>,
     pub(crate) stop: CancellationToken,
 }
 
-/// Who answered the last ping, and which [sign](crate::signs) it has left.
+/// The identity of the process that answered the last ping, and its latest object store probe.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Signed {
     pub(super) storage_id: String,
@@ -92,16 +94,16 @@ pub(super) struct Signed {
     pub(super) sign: u64,
 }
 
-/// Where the peer may be, and what its directory is called.
+/// The known addresses of the peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Places {
-    /// As its row says.
+    /// The address in the peer's row in the state.
     row: Option<Place>,
-    /// As it said itself when it last called.
+    /// The address from the peer's last call, or from the object store.
     heard: Option<Place>,
 }
 
-/// Where a replica says that it is.
+/// A replica's endpoint and storage ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) endpoint: String,
@@ -127,12 +129,12 @@ impl Link {
         }
     }
 
-    /// The peer's row says this.
+    /// Sets the address from the peer's row in the state.
     pub(crate) fn is_recorded_at(&self, place: Place) {
         self.move_to(|places| places.row = Some(place));
     }
 
-    /// The peer itself said this when it called.
+    /// Sets the address that the peer itself reported.
     pub(crate) fn was_heard_from(&self, place: Place) {
         self.move_to(|places| places.heard = Some(place));
     }
@@ -148,7 +150,7 @@ impl Link {
         }
     }
 
-    /// Where to try, one after the other.
+    /// Returns the addresses to try, in order.
     pub(crate) fn candidates(&self) -> Vec<Place> {
         let places = self.places.lock().clone();
         let mut all: Vec<Place> = places.heard.into_iter().chain(places.row).collect();
@@ -156,7 +158,7 @@ impl Link {
         all
     }
 
-    /// How long ago it answered.
+    /// Returns the time since the last ping response, or `None` if the peer has never responded.
     pub(crate) fn silent(&self) -> Option<Duration> {
         match self.answered_ms.load(Ordering::Relaxed) {
             0 => None,
@@ -176,20 +178,22 @@ impl Link {
         self.reached.lock().clone()
     }
 
-    /// Whether it has said of late that another process is this replica.
+    /// Whether the peer recently reported that another process runs as this replica.
     pub(crate) fn knows_a_double(&self) -> bool {
         self.doubled.lock().is_some_and(|at| at.elapsed() <= PING_MAX)
     }
 
-    /// How far its clock is ahead of ours, if that was seen of late.
+    /// Returns how far the peer's clock is ahead of the local clock, if a recent measurement
+    /// exists.
     pub(crate) fn ahead_ms(&self) -> Option<i64> {
         let ahead = self.ahead_ms.load(Ordering::Relaxed);
         let fresh = self.silent().is_some_and(|silent| silent <= 4 * PING_PERIOD);
         (fresh && ahead != CLOCK_UNKNOWN).then_some(ahead)
     }
 
-    /// Keeps the connection until the link is stopped, or all is said and was heard. `double` is told
-    /// where the peer knows another process as this replica.
+    /// Maintains the connection until the link is stopped or its finished outbox has been
+    /// delivered. If the peer reports this process as a duplicate, the message is sent to
+    /// `duplicate_error`.
     pub(crate) async fn run(
         self: Arc<Self>,
         me: Arc<Me>,
@@ -226,11 +230,12 @@ impl Link {
         stop.run_until_cancelled(keep).await;
     }
 
-    /// Tries until one attempt succeeds. `is_over` hears where nobody listens.
+    /// Retries until a connection succeeds. Calls `on_refused` for each address at which no process
+    /// listens.
     ///
     /// # Errors
     ///
-    /// Another process is this replica.
+    /// Another process is running as this replica.
     async fn connect(&self, me: &Me, is_over: impl Fn(&Place)) -> Result<(Channel, Place), Status> {
         let mut attempts = FuturesUnordered::new();
         let mut next = 0;
@@ -254,7 +259,8 @@ impl Link {
                             is_over(&place);
                         }
                         refused = matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied);
-                        // Removed, or denied: it may go on for nothing until somebody looks.
+                        // This replica was removed or denied. Log the error once, because the
+                        // retries continue until an operator intervenes.
                         if refused && !told {
                             told = true;
                             tracing::error!(peer = self.peer, why = status.message(), "peer.refuses");
@@ -263,7 +269,7 @@ impl Link {
                     }
                 },
                 _ = due.tick() => {
-                    // Made before the look, so that no move in between is missed.
+                    // Register before reading the addresses, so that no change is missed.
                     let moved = self.moved.notified();
                     let candidates = self.candidates();
                     if candidates.is_empty() {
@@ -302,7 +308,7 @@ impl Link {
         (attempt.await, place)
     }
 
-    /// Sends whatever there is until the connection breaks; returns why it did.
+    /// Sends queued messages and pings until the connection breaks, and returns the cause.
     async fn talk(&self, me: &Me, channel: Channel, place: &Place) -> Status {
         let mut client =
             ReplicationClient::new(channel.clone()).max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -310,7 +316,8 @@ impl Link {
             sender: Some(me.sender(self.peer, &place.storage_id)),
             messages: Vec::new(),
         };
-        // The stream outlives this borrow in tonic's eyes only: it ends with the call.
+        // tonic requires a `'static` request stream, so batches go through a channel. The stream
+        // still ends with the call.
         let (batches, incoming) = tokio::sync::mpsc::channel(1);
         let rest = tokio_stream::wrappers::ReceiverStream::new(incoming);
         let sent = client.send(stream::iter([first]).chain(rest));
@@ -320,8 +327,8 @@ impl Link {
                 let Some(messages) = outbox.batch().await else { break };
                 room.send(v1::ReplicationBatch { sender: None, messages });
             }
-            // Ends the stream: whoever took the batches answers once all are heard, or says why
-            // it does no more.
+            // End the stream. The peer responds after it has processed all batches, or returns an
+            // error.
             drop(batches);
             std::future::pending::<()>().await;
         };
@@ -331,7 +338,8 @@ impl Link {
             due.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 due.tick().await;
-                // Whoever starts next knows only the new address: if that is wrong, it is to show now.
+                // Reconnect when the address changes. A restarted replica would know only the new
+                // address, so a wrong address should fail now.
                 if self.candidates().iter().all(|it| it.endpoint != place.endpoint) {
                     return Status::unavailable("the peer's address changed");
                 }
@@ -375,13 +383,14 @@ impl Link {
     }
 }
 
-/// Whether the peer's machine says that no process listens there.
+/// Whether the error is "connection refused", meaning that no process listens at the address.
 fn is_refused(status: &Status) -> bool {
     let of_the_system = causes(status).find_map(|error| error.downcast_ref::<io::Error>());
     of_the_system.is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Up to [`JITTER_MS_MAX`], so that two who lost each other do not keep step.
+/// Returns a random delay of up to [`JITTER_MS_MAX`], so that two disconnected peers do not retry
+/// in lockstep.
 fn jitter() -> Duration {
     Duration::from_millis(steading_base::random() % (JITTER_MS_MAX + 1))
 }

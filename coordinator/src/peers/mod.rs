@@ -1,19 +1,26 @@
-//! The other coordinators of the group: what Raft says to them and hears from them.
+//! The Raft transport between coordinators.
 //!
-//! One [`Link`] a peer with one bounded queue. Snapshots go their own way ([`ship`]), so
-//! that no heartbeat waits behind one. What can go wrong: a message late, lost or doubled
-//! is Raft's daily business; one from an older leader carries its term; one for another
-//! directory at the same address, or of another group, is refused by its `Sender`; a
-//! hostile caller needs a coordinator's certificate, and can speak for its own id only.
+//! Each peer has one [`Link`] with a bounded queue. Snapshots use a separate stream (see
+//! `snapshot_transfer`), so they never delay a heartbeat.
 //!
-//! A copy of a directory that is started beside its original has all its names:
+//! Raft itself tolerates late, lost and duplicated messages, and rejects messages from an old term.
+//! Each call carries a `Sender`, which is used to reject messages meant for another data directory
+//! or cluster. A caller needs a coordinator certificate, and can send only under its own ID.
 //!
-//! 1. Each start draws a number, its incarnation, and tells it in every call and in answers to pings.
-//! 2. A replica is the process that answers over the link to it. While that link stands, nobody with
-//!    another number is heard, nor is its address noted.
-//! 3. After a restart the link to the process before breaks, within a ping's time at worst.
-//! 4. Who is refused for longer than that stops, and stays so until somebody has looked ([`second`]).
-//! 5. Versions that tell no number are believed. So is a second process by a peer without a link to the first.
+//! # Duplicate data directories
+//!
+//! A copy of a data directory has the same IDs as the original, so the two are distinguished as
+//! follows:
+//!
+//! 1. Each process draws a random incarnation number at startup, and includes it in every call and
+//!    ping response.
+//! 2. A replica is the process that responds on the link to that replica. While the link is up,
+//!    calls and address updates from other incarnations are rejected.
+//! 3. After a restart, the link to the previous process breaks within one ping timeout.
+//! 4. A process that is rejected for longer stops, and refuses to restart until an operator
+//!    intervenes (see `duplicate_marker`).
+//! 5. Older versions that send no incarnation are accepted. A peer without a link to the first
+//!    process also accepts the second.
 
 pub(crate) mod addresses;
 mod clock;
@@ -45,32 +52,34 @@ pub(crate) use connect::Dialler;
 use link::{Link, Place, Signed};
 pub(crate) use service::ReplicationService;
 
-/// Largest message between replicas, bytes: one of Raft's with the largest entry.
+/// Maximum size of a message between replicas. It fits a Raft message with the largest possible
+/// entry.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// How long the others are spoken to yet by a replica that stopped by itself.
+/// How long a replica that stops permanently keeps trying to notify its peers.
 const LAST_WORDS_MAX: Duration = Duration::from_secs(8);
 
-/// How long another member leads since it said so. It says so several times a second.
+/// How long another replica counts as the leader after its last heartbeat or append. A leader sends
+/// several per second.
 const LED_MAX: Duration = Duration::from_secs(2);
 
-/// For how long it counts what a peer said of itself.
+/// How long the status in a peer's ping response stays valid.
 const HEARD_MAX: Duration = Duration::from_secs(5);
 
-/// Who this replica is.
+/// The identity of this replica.
 #[derive(Clone, Debug)]
 pub(crate) struct Me {
     pub(crate) cluster_id: String,
     pub(crate) id: u64,
     pub(crate) storage_id: String,
-    /// Where it listens, as others reach it.
+    /// The address at which other coordinators reach this replica.
     pub(crate) endpoint: String,
-    /// It shares no place for blobs with others.
+    /// True if this replica does not use a shared object store.
     pub(crate) own_origin: bool,
-    /// The newest one that this version knows.
+    /// The highest feature level that this binary supports.
     pub(crate) feature_level: u32,
     pub(crate) dialler: Dialler,
-    /// Names this start. Not 0.
+    /// A random nonzero number that identifies this process.
     pub(crate) incarnation: u64,
 }
 
@@ -94,31 +103,32 @@ pub(crate) struct Peers {
     me: Arc<Me>,
     replica: Replica,
     links: Mutex<BTreeMap<u64, Arc<Link>>>,
-    /// Held while a snapshot is taken in.
+    /// Locked while a snapshot is being received.
     receiving: tokio::sync::Mutex<()>,
-    /// When another member last spoke as the leader of a term that is not over here.
+    /// When another replica last sent a heartbeat or append in the current or a later term.
     led: Mutex<Option<Instant>>,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// This replica has told the others that it stops for good.
+    /// Set once this replica has announced to its peers that it is stopping permanently.
     condemned: AtomicBool,
-    /// What a peer says of another process that is this replica.
+    /// A peer's error message, once the peer reports that another process runs as this replica.
     double: watch::Sender<Option<String>>,
-    /// What the others are told of this one's origin; empty where it can be used.
+    /// The object store error that this replica reports to its peers. Empty if the store is usable.
     pub(crate) own_origin_error: Mutex<String>,
-    /// The last of its [signs](crate::signs) there; 0 before the first.
+    /// The value of the last probe that this replica wrote to the object store, or 0 before the
+    /// first probe.
     pub(crate) own_sign: AtomicU64,
     pub(crate) apart: Mutex<Option<Apart>>,
-    /// Whose signs are not there.
+    /// The peers whose probes are missing from this replica's object store.
     pub(crate) elsewhere: Mutex<BTreeSet<u64>>,
 }
 
-/// This coordinator's origin is not that of the others.
+/// Describes a mismatch between this coordinator's object store and that of other coordinators.
 #[derive(Debug)]
 pub(crate) struct Apart {
-    /// As it is said of a coordinator.
+    /// A description of the mismatch, for the coordinator's status.
     pub(crate) why: String,
-    /// They are more.
+    /// True if the majority of voters uses the other object store.
     pub(crate) is_outvoted: bool,
 }
 
@@ -145,11 +155,12 @@ impl Peers {
         &self.me
     }
 
-    /// Sends what Raft has to say, and follows the rows of the peers, until `stop`.
+    /// Sends outgoing Raft messages, and keeps the links in sync with the replica rows, until
+    /// `stop` is cancelled.
     ///
     /// # Errors
     ///
-    /// Another process is this replica.
+    /// Another process is running as this replica.
     pub(crate) async fn run(
         self: Arc<Self>,
         mut outbound: mpsc::Receiver<Vec<Message>>,
@@ -180,13 +191,14 @@ impl Peers {
         if let Some(why) = self.double.borrow().as_ref() {
             return Err(second::Second(why.clone()).into());
         }
-        // The replica stops first where it failed, and then says so itself.
+        // If the replica failed, its own task reports the error, so wait for shutdown.
         stop.cancelled().await;
         Ok(())
     }
 
-    /// A replica that stops for good has told the others so: that is sent before its process ends.
-    /// Not its queue tells that it has, which may close a moment later than all else ends.
+    /// Flushes the notices of a replica that is stopping permanently, before the process exits.
+    /// This checks a flag instead of the channel, which may close slightly later than the rest of
+    /// the shutdown.
     async fn say_last_words(&self, outbound: &mut mpsc::Receiver<Vec<Message>>) {
         let left = std::iter::from_fn(|| outbound.try_recv().ok()).flatten().collect::<Vec<_>>();
         left.into_iter().for_each(|message| self.send(message));
@@ -202,39 +214,44 @@ impl Peers {
         }
     }
 
-    /// How far the clocks of the peers are ahead of ours, as far as that is known.
+    /// Returns how far each peer's clock is ahead of this replica's, for peers with a recent
+    /// measurement.
     pub(crate) fn clocks_ahead_ms(&self) -> BTreeMap<u64, i64> {
         let links = self.links.lock();
         links.iter().filter_map(|(id, link)| Some((*id, link.ahead_ms()?))).collect()
     }
 
-    /// Whose clock is too far off the others' for it to lead, this replica's among them.
+    /// Returns the replicas, possibly including this one, whose clock skew is too large for them to
+    /// lead.
     pub(crate) fn clocks_off(&self) -> BTreeSet<u64> {
         clock::who_is_off(self.me.id, &self.clocks_ahead_ms())
     }
 
-    /// Whether another member leads, whatever this replica knows of it yet.
+    /// Whether another replica has recently acted as the leader, even if the local Raft node has
+    /// not processed its messages yet.
     pub(crate) fn others_go_on(&self) -> bool {
         let led = *self.led.lock();
         led.is_some_and(|at| at.elapsed() <= LED_MAX)
     }
 
-    /// Another member spoke as the leader.
+    /// Records a heartbeat or append from another replica.
     fn is_led_now(&self) {
         *self.led.lock() = Some(Instant::now());
     }
 
-    /// What the peer last said of its disk.
+    /// Returns the disk status from the peer's last ping response.
     pub(crate) fn disk(&self, peer: u64) -> Option<v1::Disk> {
         self.links.lock().get(&peer)?.disk()
     }
 
-    /// What each peer that answers says of its origin; empty where that can be used.
+    /// Returns the object store error of each responsive peer. An empty string means that the peer
+    /// can use the store.
     pub(crate) fn origin_errors(&self) -> BTreeMap<u64, String> {
         self.of_those_heard(|link| Some(link.origin_error.lock().clone()))
     }
 
-    /// What the directory of each peer that answers is called, and the sign that it has left, or 0.
+    /// Returns each responsive peer's storage ID and its latest object store probe, or 0 if it has
+    /// written none.
     pub(crate) fn signs(&self) -> BTreeMap<u64, (String, u64)> {
         self.of_those_heard(|link| {
             let Signed { storage_id, sign, .. } = link.signed.lock().clone();
@@ -248,33 +265,36 @@ impl Peers {
         heard.filter_map(|(id, link)| Some((*id, what(link)?))).collect()
     }
 
-    /// Fails with the reason where most voters have another origin than this one.
+    /// Fails with a description if most voters use a different object store than this replica.
     pub(crate) fn is_with_most(&self) -> Result<(), String> {
         let apart = self.apart.lock();
         apart.as_ref().filter(|it| it.is_outvoted).map_or(Ok(()), |it| Err(it.why.clone()))
     }
 
-    /// A number that is a new one once any coordinator is heard to have started.
+    /// Returns a combination of all known incarnations. The value changes whenever any coordinator
+    /// restarts.
     pub(crate) fn incarnations(&self) -> u64 {
         let links = self.links.lock();
         links.values().fold(self.me.incarnation, |all, it| all ^ it.signed.lock().incarnation)
     }
 
-    /// How long ago the peer answered.
+    /// Returns the time since the peer's last ping response, or `None` if the peer has never
+    /// responded.
     pub(crate) fn silent(&self, peer: u64) -> Option<Duration> {
         self.links.lock().get(&peer)?.silent()
     }
 
-    /// For how long it has said nothing, as far as this process knows.
+    /// Returns the time since the peer's last ping response or, if it has never responded, since
+    /// the link was created.
     pub(crate) fn quiet_for(&self, peer: u64) -> Duration {
         self.links.lock().get(&peer).map_or(Duration::ZERO, |link| link.quiet_for())
     }
 
-    /// Whether this incarnation may speak for the replica.
+    /// Checks that no other process is known to run as `replica`.
     ///
     /// # Errors
     ///
-    /// ALREADY_EXISTS.
+    /// ALREADY_EXISTS if a different incarnation is running.
     pub(crate) fn check_is_alone(&self, replica: u64, incarnation: u64) -> Result<(), Status> {
         let known = match replica == self.me.id {
             true => Some((self.me.incarnation, self.me.endpoint.clone())),
@@ -298,8 +318,8 @@ impl Peers {
             self.condemned.store(true, Ordering::Relaxed);
         }
         if message.get_msg_type() == MessageType::MsgSnapshot {
-            // Raft sends nothing else until it hears how this went, so that there is one at
-            // a time for each peer.
+            // Raft sends the peer nothing else until the outcome is reported, so each peer has at
+            // most one transfer in progress.
             let (me, replica) = (Arc::clone(&self.me), self.replica.clone());
             let stop = link.stop.clone();
             self.tasks.spawn(ship::send(link, me, replica, message, stop));
@@ -315,7 +335,7 @@ impl Peers {
         }
     }
 
-    /// The link to a peer, made where there is none.
+    /// Returns the link to `peer`, creating it if necessary.
     fn link(&self, peer: u64) -> Arc<Link> {
         let mut links = self.links.lock();
         let link = links.entry(peer).or_insert_with(|| {
@@ -327,13 +347,13 @@ impl Peers {
         Arc::clone(link)
     }
 
-    /// Whether there is a link to this peer, or room for one.
+    /// Whether a link to `peer` exists or the limit allows a new link.
     fn may_link(&self, peer: u64) -> bool {
         let links = self.links.lock();
         links.contains_key(&peer) || links.len() < 2 * REPLICAS_MAX
     }
 
-    /// Follows the rows: a link to everybody who is to be reached, and to nobody else.
+    /// Updates the links to match the replica rows and the Raft membership.
     fn refresh(&self) {
         let state = self.replica.view();
         let membership = self.replica.membership();
@@ -348,7 +368,8 @@ impl Peers {
                 storage_id: row.storage_id.clone(),
             });
         }
-        // Somebody that this replica has not heard of yet may have called, and stays.
+        // Keep links to peers that have no row here yet. Such a peer may have called before this
+        // replica caught up.
         let gone = |id: &u64| !wanted.contains(id) && state.replica(*id).is_some();
         self.links.lock().retain(|id, link| {
             let keep = !gone(id);

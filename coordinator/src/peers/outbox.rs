@@ -1,5 +1,5 @@
-//! What waits to be sent to one peer. Raft repeats whatever matters, so that a message
-//! too many is dropped rather than kept.
+//! The bounded queue of Raft messages for one peer. Excess messages are dropped, because Raft
+//! resends anything that matters.
 
 use std::collections::VecDeque;
 
@@ -7,22 +7,23 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Bytes in one batch, unless its one message is larger.
+/// Maximum size of a batch. A single larger message is sent as a batch of its own.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Messages in one batch.
+/// Maximum number of messages in a batch.
 const BATCH_MESSAGES_MAX: usize = 1024;
 
-/// Entries on their way to a peer that takes them slowly, bytes.
+/// Maximum total size of the queued messages that carry log entries.
 const ENTRIES_BYTES_MAX: usize = 32 << 20;
 
-/// Messages without entries: heartbeats, votes, answers.
+/// Maximum number of queued messages without log entries, such as heartbeats, votes and responses.
 const SHORT_MAX: usize = 4096;
 
-/// Of these, what is kept for a peer that is not connected. Older ones are of no use to it.
+/// Maximum number of queued messages without log entries while the peer is disconnected. Older
+/// messages would be obsolete on arrival.
 const SHORT_UNCONNECTED_MAX: usize = 16;
 
-/// A queue that never makes its writer wait.
+/// A message queue whose writer never blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     queue: Mutex<Queue>,
@@ -32,17 +33,18 @@ pub(crate) struct Outbox {
 #[derive(Debug, Default)]
 struct Queue {
     connected: bool,
-    /// Nothing comes after what is here.
+    /// Set when no further messages will be pushed.
     finished: bool,
-    /// Go first: a leader that is busy sending must not look like a dead one.
+    /// Messages without log entries. They are sent first, so that a busy leader's heartbeats are
+    /// not delayed.
     short: VecDeque<Bytes>,
     entries: VecDeque<Bytes>,
     entries_bytes: usize,
 }
 
 impl Outbox {
-    /// Takes a message. `false`: it was dropped, and Raft should hear that the peer
-    /// cannot be reached.
+    /// Queues a message. Returns false if the message was dropped, in which case the caller should
+    /// report the peer to Raft as unreachable.
     pub(crate) fn push(&self, message: Bytes, has_entries: bool) -> bool {
         let mut queue = self.queue.lock();
         if has_entries {
@@ -64,7 +66,8 @@ impl Outbox {
         true
     }
 
-    /// Waits for messages and takes as many as go into a batch; `None` once there will be none.
+    /// Waits for messages and returns the next batch. Returns `None` once the outbox is finished
+    /// and empty.
     pub(crate) async fn batch(&self) -> Option<Vec<Bytes>> {
         loop {
             let filled = self.filled.notified();
@@ -80,7 +83,7 @@ impl Outbox {
         }
     }
 
-    /// Nothing comes any more.
+    /// Marks the end of the message stream.
     pub(crate) fn finish(&self) {
         self.queue.lock().finished = true;
         self.filled.notify_one();
@@ -90,12 +93,12 @@ impl Outbox {
         self.queue.lock().finished
     }
 
-    /// From now on entries are taken.
+    /// Starts accepting messages with log entries.
     pub(crate) fn connected(&self) {
         self.queue.lock().connected = true;
     }
 
-    /// Forgets what was meant for a connection that is no more.
+    /// Drops all messages that were queued for the broken connection.
     pub(crate) fn disconnected(&self) {
         let mut queue = self.queue.lock();
         *queue = Queue { finished: queue.finished, ..Queue::default() };

@@ -1,20 +1,23 @@
-//! A directory that was found to be the second of one replica does not start by itself again. Started
-//! every few seconds, as services are, it would get in at the first one's next restart, and have both stopped for good.
+//! Marks a data directory as a duplicate of a running replica, so that the coordinator refuses to
+//! start from it again.
+//!
+//! A service manager would otherwise restart the duplicate every few seconds. The duplicate would
+//! take over during the original's next restart, and both would then stop permanently.
 
 use std::io;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
 
-/// In the replica's own folder, which `stead recover` makes anew.
+/// The marker file. It is in the replica's directory, which `stead recover` re-creates.
 const FILE: &str = "replica/second.txt";
 
-/// What a peer said of the first.
+/// The error from a peer that is connected to another process with this replica's ID.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Second(pub(super) String);
 
-/// Writes down that this is why the replica stops, if it is.
+/// Writes the marker file if `error` is a `DuplicateReplica`.
 pub(crate) fn note(data_dir: &Path, error: &anyhow::Error) {
     let Some(Second(why)) = error.downcast_ref() else { return };
     if let Err(error) = steading_base::replace_durably(&data_dir.join(FILE), why.as_bytes(), 0o666)
@@ -25,7 +28,7 @@ pub(crate) fn note(data_dir: &Path, error: &anyhow::Error) {
 
 /// # Errors
 ///
-/// That was written down, or cannot be read.
+/// The marker file exists or cannot be read.
 pub(crate) fn check(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(FILE);
     match std::fs::read_to_string(&path) {

@@ -1,4 +1,4 @@
-//! What the peers say: checked, and told to Raft.
+//! The `Replication` gRPC service, which validates messages from peers and passes them to Raft.
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use crate::answer::{Answer, stops};
 use crate::auth;
 use crate::disk::Disk;
 
-/// The service that coordinators offer each other.
+/// Implements the `Replication` gRPC service.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicationService {
     pub(crate) peers: Arc<Peers>,
-    /// The listener ends.
+    /// Cancelled when the listener shuts down.
     pub(crate) stop: CancellationToken,
     pub(crate) disk: Disk,
 }
@@ -42,7 +42,7 @@ impl Replication for ReplicationService {
             if sender.is_none() {
                 sender = batch.sender;
             }
-            // Each time: it may have been removed since.
+            // Check every batch, because the sender may have been removed since the stream began.
             let from = self.peers.check(caller.as_deref(), sender.as_ref())?;
             for bytes in &batch.messages {
                 self.peers.hear(from, bytes)?;
@@ -78,7 +78,8 @@ impl Replication for ReplicationService {
 }
 
 impl Peers {
-    /// Who calls, if it may. `caller` is the directory that its certificate names.
+    /// Validates the sender of a call and returns its replica ID. `caller` is the storage ID in the
+    /// sender's certificate.
     pub(super) fn check(
         &self,
         caller: Option<&str>,
@@ -108,7 +109,8 @@ impl Peers {
             Some(row) if row.storage_id != sender.from_storage_id => {
                 return refused("the caller's id belongs to a different data directory");
             }
-            // Until it is out of the configuration its vote may be needed.
+            // Accept a removed replica until it leaves the Raft configuration, because its vote may
+            // still be needed.
             Some(row) if row.removed && !self.replica.membership().contains(sender.from) => {
                 return refused("the caller was removed from the cluster");
             }
@@ -116,8 +118,8 @@ impl Peers {
             None if state.replica_by_storage(&sender.from_storage_id).is_some() => {
                 return refused("the caller's data directory is registered under a different id");
             }
-            // This replica is new, or behind: what it does not know yet it must not refuse,
-            // unless there are more of them than any group has.
+            // This replica may be new or lagging, so it accepts unknown senders, up to a limit
+            // above any real cluster size.
             None if !self.may_link(sender.from) => {
                 return Err(Status::resource_exhausted(
                     "too many connections from unknown coordinators",
@@ -146,7 +148,7 @@ impl Peers {
         if leads && message.term >= self.replica.standing().borrow().term {
             self.is_led_now();
         }
-        // One too many is dropped: Raft repeats it.
+        // If the replica's queue is full, drop the message. Raft resends it.
         let _ = self.replica.step(message);
         Ok(())
     }

@@ -1,10 +1,12 @@
-//! Snapshots on their way from one replica to another.
+//! Transfers Raft snapshots between replicas.
 //!
-//! The bytes are a file that the sender verified when it made it, in chunks of 1 MiB with a digest
-//! each. The receiver writes them beside its own snapshots and hands the whole to its
-//! replica, which reads it again before it believes it. What ends early, stalls or is
-//! wrong is thrown away, and Raft is told in any case: it asks again while it must. The
-//! sender then reads its file once more: what rotted since is made anew.
+//! The sender streams a snapshot file, which it verified on creation, in 1 MiB chunks with a digest
+//! each. The receiver writes the chunks next to its own snapshots, and its replica verifies the
+//! whole file before installing it.
+//!
+//! A truncated, stalled or corrupt transfer is discarded. The outcome is always reported to Raft,
+//! which retries if necessary. After a rejection, the sender verifies its file again and re-creates
+//! a corrupt snapshot.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -29,23 +31,24 @@ use crate::answer::internal;
 use crate::blocking::blocking;
 use crate::replica::{Replica, Shipped};
 
-/// Bytes of a chunk, all but the last one's.
+/// Size of every chunk except the last.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Chunks that are read ahead of the network.
+/// Number of chunks that are read ahead of the network.
 const CHUNKS_AHEAD: usize = 2;
 
-/// Largest snapshot that is taken in, bytes.
+/// Maximum size of a received snapshot.
 const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
-/// Longest pause between two chunks: one that stalls must be given up, since Raft sends
-/// nothing else meanwhile.
+/// Maximum pause between two chunks. A stalled transfer must be aborted, because Raft sends the
+/// peer nothing else in the meantime.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
-/// How long the receiver may take from the last chunk to its answer: it reads all of it.
+/// How long the receiver may take to respond after the last chunk. The receiver verifies the whole
+/// snapshot first.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 
-/// Sends the snapshot that Raft's message speaks of, and tells Raft how it went.
+/// Sends the snapshot that `message` refers to, and reports the outcome to Raft.
 pub(super) async fn send(
     link: Arc<Link>,
     me: Arc<Me>,
@@ -104,7 +107,7 @@ async fn try_send(
         ))
     };
     tokio::select! {
-        // The one who takes it knows best why it ended.
+        // Prefer the receiver's response, which explains a failure best.
         biased;
         answer = answer => answer.map(|_| bytes),
         fed = feed => fed,
@@ -122,7 +125,7 @@ async fn feed(
         let part = v1::SnapshotPart { part: Some(next) };
         match timeout(STALL_MAX, parts.send(part)).await {
             Ok(Ok(())) => (),
-            // Its answer says why.
+            // The receiver closed the stream, and its response contains the reason.
             Ok(Err(_)) => return Ok(()),
             Err(_) => {
                 return Err(Status::deadline_exceeded(
@@ -147,7 +150,7 @@ async fn feed(
 }
 
 impl Peers {
-    /// Takes in a snapshot.
+    /// Receives and installs a snapshot from a peer.
     pub(super) async fn receive(
         &self,
         caller: Option<&str>,
@@ -169,7 +172,7 @@ impl Peers {
         if manifest.bytes > SNAPSHOT_BYTES_MAX {
             return Err(Status::invalid_argument("the snapshot is too large"));
         }
-        // One at a time: the second would be as old as the first, or newer than needed.
+        // Receive one snapshot at a time. A concurrent second snapshot would be redundant.
         let Ok(_turn) = self.receiving.try_lock() else {
             return Err(Status::resource_exhausted("another snapshot is already being received"));
         };
@@ -182,7 +185,7 @@ impl Peers {
                 return Err(Status::invalid_argument("received a second snapshot manifest"));
             };
             bytes += chunk.data.len() as u64;
-            // Empty ones would keep others waiting for ever.
+            // Reject empty chunks, with which a sender could hold the lock forever.
             let fits = (1..=CHUNK_BYTES).contains(&chunk.data.len()) && bytes <= manifest.bytes;
             if chunk.number != number || !fits {
                 return Err(Status::invalid_argument(

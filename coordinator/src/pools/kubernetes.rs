@@ -28,26 +28,26 @@ use tower::ServiceExt as _;
 
 use crate::config::PoolsSetting;
 
-/// Where a pod finds `token` and `ca.crt` of its service account.
+/// The directory in which a pod finds its service account's `token` and `ca.crt`.
 const ACCOUNT_DEFAULT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// How long a call may take.
+/// Timeout for one API call.
 const CALL_MAX: Duration = Duration::from_secs(30);
-/// How long a connection may take to come about, or to give a sign of life.
+/// Timeout for connecting, and the HTTP/2 keep-alive interval and timeout.
 const SILENT_MAX: Duration = Duration::from_secs(10);
-/// Objects on a page of a list, most pages, and the largest answer, bytes.
+/// Number of objects requested per page of a list.
 const PAGE_OBJECTS: usize = 500;
 const PAGES_MAX: usize = 100;
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// An API server. Clones share a connection, which is made when it is needed.
+/// A client for a Kubernetes API server. Clones share one connection, which is opened on first use.
 #[derive(Clone, Debug)]
 pub struct Kubernetes {
     channel: Channel,
     account: PathBuf,
 }
 
-/// What an API server says instead of doing something.
+/// An error response from the API server.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct Refusal {
@@ -56,13 +56,15 @@ pub(super) struct Refusal {
 }
 
 impl Kubernetes {
+    /// Creates a client without connecting.
+    ///
     /// # Errors
     ///
-    /// The setting makes no sense. Whether anybody listens there, the first call tells.
+    /// The configuration is invalid.
     pub fn new(setting: &PoolsSetting) -> anyhow::Result<Self> {
         let authority = setting.authority()?;
         let account = setting.account.clone().unwrap_or_else(|| ACCOUNT_DEFAULT.into());
-        // The connector knows where to go.
+        // This URL is a placeholder, because the custom connector chooses the address.
         let endpoint = Endpoint::from_static("http://kubernetes")
             .origin(format!("https://{authority}").parse()?)
             .user_agent("steading")?
@@ -77,18 +79,19 @@ impl Kubernetes {
         Ok(Self { channel: steading_proto::channel::lazy(&endpoint, connector), account })
     }
 
-    /// Makes a call; the answer's JSON. `PATCH` merges the body into the object.
+    /// Calls the API and returns the JSON response. `PATCH` sends a JSON merge patch.
     ///
     /// # Errors
     ///
-    /// The server refuses, or does not answer in time: then it may have done it all the same.
+    /// The server rejects the call, or the call times out. After a timeout, the call may still have
+    /// taken effect.
     pub async fn call(
         &self,
         method: &str,
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Bytes> {
-        // Read each time, for the kubelet replaces it.
+        // Read the token for every call, because the kubelet rotates it.
         let token = read(&self.account.join("token")).await?;
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         let request = Request::builder()
@@ -115,11 +118,12 @@ impl Kubernetes {
         Err(Refusal { code, message }.into())
     }
 
-    /// The objects at `path`, which ends in `?` or `&`, as they were at one moment after this began.
+    /// Lists all objects at `path`, which must end in `?` or `&`. The result is a consistent
+    /// snapshot taken after the call began.
     ///
     /// # Errors
     ///
-    /// As [`Kubernetes::call`].
+    /// See [`Kubernetes::call`].
     pub(super) async fn list<T>(&self, path: &str) -> anyhow::Result<Vec<T>>
     where
         T: DeserializeOwned + Send + 'static,
@@ -128,12 +132,13 @@ impl Kubernetes {
         for _ in 0..PAGES_MAX {
             let path = format!("{path}limit={PAGE_OBJECTS}&continue={next}");
             let answer = self.call("GET", &path, None).await?;
-            // Megabytes: leases must not wait for it.
+            // A page can be several megabytes. Parse it off the async runtime, so that lease
+            // renewals are not delayed.
             let page = blocking(move || serde_json::from_slice(&answer));
             let Page::<T> { metadata, items } = page.await??;
             objects.extend(items);
             match metadata["continue"].as_str() {
-                // It is made of what may stand in a URL.
+                // Continue tokens are URL-safe and need no escaping.
                 Some(token) if !token.is_empty() => token.clone_into(&mut next),
                 Some(_) | None => return Ok(objects),
             }

@@ -1,4 +1,4 @@
-//! The templates and pods of the namespace, at one moment.
+//! A snapshot of the pool templates and agent pods in the Kubernetes namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,36 +10,37 @@ use steading_core::pools::{Phase, Pod, Pool};
 use super::kubernetes::Kubernetes;
 use super::template::{POOL_LABEL, REVISION_LABEL, Template, is_pool};
 
-/// Most pools: each has its series of metrics.
+/// Maximum number of pools. Each pool adds its own metric series.
 pub(super) const POOLS_MAX: usize = 64;
 
-/// Longest that is told of what Kubernetes says of a pod, characters.
+/// Maximum length of a pod's status message in reports.
 const SAID_CHARS_MAX: usize = 400;
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    /// By name; or what is wrong with one.
+    /// Each pool's parsed template or its parse error, by pool name.
     pub(super) templates: BTreeMap<String, Result<Template, String>>,
     pub(super) pods: Vec<Pod>,
-    /// By the pods' names.
+    /// Keyed by pod name.
     pub(super) details: BTreeMap<String, Details>,
 }
 
-/// What the rules need not know of a pod.
+/// Facts about a pod that the scaling policy does not need.
 #[derive(Debug)]
 pub(super) struct Details {
-    /// Another one with each change of the pod.
+    /// The pod's `resourceVersion`, which changes with every update.
     pub(super) version: String,
-    /// Why it does not run; may be empty.
+    /// The reason why the pod is not running, or empty.
     pub(super) said: String,
 }
 
 impl Listing {
-    /// `namespace`: its path. `farm`: this cluster's id.
+    /// Lists the templates and pods. `namespace` is the namespace's API path, and `farm` is the
+    /// cluster ID.
     ///
     /// # Errors
     ///
-    /// Kubernetes does not tell.
+    /// A list call fails, or the namespace has too many pools.
     pub(super) async fn take(
         kubernetes: &Kubernetes,
         namespace: &str,
@@ -77,7 +78,7 @@ impl Listing {
     }
 }
 
-/// What is read of a pod. Most of it is passed over.
+/// The few fields of a Kubernetes Pod object that pools use.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Object {
@@ -117,7 +118,7 @@ impl Object {
     }
 }
 
-/// The most telling line of a pod's status.
+/// Extracts the most informative line from a pod's status.
 fn said(status: &Value) -> String {
     let each = |list: &str| status[list].as_array().into_iter().flatten();
     let containers = each("initContainerStatuses").chain(each("containerStatuses"));
@@ -127,7 +128,7 @@ fn said(status: &Value) -> String {
     });
     let of_conditions = each("conditions").map(|it| &it["message"]);
     let all = [&status["message"]].into_iter().chain(of_containers).chain(of_conditions);
-    // Below an error may stand its hint, or how the program is used.
+    // Prefer the `error` line, because a hint or usage text may follow it.
     let line = all.filter_map(Value::as_str).find_map(|text| {
         let mut lines = text.trim().lines();
         lines.clone().rfind(|line| line.starts_with("error")).or(lines.next_back())

@@ -1,8 +1,10 @@
-//! The leader makes, drains and deletes the pods of agents, as `steading_core::pools` decides.
+//! Scales agent pools on Kubernetes. The leader creates, drains and deletes agent pods as
+//! `steading_core::pools` decides.
 //!
-//! Each second it plans with the last list of pods, which costs Kubernetes nothing. Where that would change
-//! something it lists them again, and acts on the new plan alone: so it needs no watch, and no memory of
-//! calls whose answer was lost. Two leaders at once may make some pods too many, which go when they are idle.
+//! Every second, the controller plans against its cached list of pods, without calling Kubernetes.
+//! If that plan has changes, the controller lists the pods again and acts only on a fresh plan. It
+//! therefore needs no watch, and no record of calls whose response was lost. Two concurrent leaders
+//! may create surplus pods, which are deleted once they are idle.
 
 mod kubernetes;
 mod listing;
@@ -37,18 +39,18 @@ use template::Template;
 pub use kubernetes::Kubernetes;
 pub(crate) use told::Told;
 
-/// How often is planned. A new leader waits as long for its agents to come.
+/// Interval between plans. A new leader also waits this long for agents to reconnect.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How old the list of pods may be where nothing is to be done, and how long nothing is asked of a
-/// Kubernetes that failed.
+/// Maximum age of the cached pod list while idle, and the backoff after a Kubernetes error.
 const LISTED_MAX: Duration = Duration::from_secs(5);
-/// How long a pool makes no pod after one was refused, or ended before it had an agent.
+/// How long a pool creates no pods after Kubernetes rejected a pod, or after a pod exited before
+/// its agent registered.
 const REST: Duration = Duration::from_secs(10);
-/// Most changes of one kind that are made of one plan, and calls that are under way at once.
+/// Maximum number of changes of each kind that one plan executes.
 const CHANGES_MAX: usize = 256;
 const CALLS_MAX: usize = 16;
 
-/// What keeping pools needs.
+/// The background task that scales the pools, with its dependencies.
 #[derive(Debug)]
 pub(crate) struct Pools {
     pub(crate) setting: PoolsSetting,
@@ -59,11 +61,11 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
-    /// Keeps them whenever this replica leads, until it is dropped.
+    /// Scales the pools whenever this replica is the leader, until the future is dropped.
     ///
     /// # Errors
     ///
-    /// The setting makes no sense. What fails later is told, and tried again.
+    /// The configuration is invalid. Later failures are reported and retried.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let kubernetes = Kubernetes::new(&self.setting)?;
         let leadership = Leadership::new(self.replica.clone());
@@ -78,33 +80,35 @@ impl Pools {
     }
 }
 
-/// The pools in one term.
+/// Reconciles the pools during one leadership term.
 struct Keeper<'a> {
     pools: &'a Pools,
     kubernetes: &'a Kubernetes,
-    /// Its path.
+    /// The API path of the Kubernetes namespace.
     namespace: String,
     listing: Listing,
-    /// When the pods are to be listed again at the latest.
+    /// The deadline for refreshing the pod list.
     list_by: Instant,
     memory: Memory,
     token: token::Kept,
-    /// The rules count from here: a wall clock that is set would end pods, or keep them.
+    /// The start of the monotonic clock that the scaling policy uses. A wall clock adjustment would
+    /// make pods time out too early or too late.
     began: Instant,
-    /// By pool.
+    /// Recent failures to create pods, by pool name.
     refused: BTreeMap<String, Refused>,
-    /// What failed at the last look.
+    /// The error of the last reconciliation, or empty.
     problem: String,
 }
 
-/// Why a pool has got no pod.
+/// A pool's ongoing failure to create working pods.
 struct Refused {
-    /// By the rules' clock.
+    /// The time of the first failure, on the scaling policy's clock.
     first: Timestamp,
-    /// It rests from then on.
+    /// The time of the latest failure, which starts the backoff.
     last: Instant,
     why: String,
-    /// It was a pod that ended: that the next one is made says nothing yet.
+    /// True if a pod exited early. Creating the next pod successfully then does not prove that the
+    /// problem is gone.
     has_ended: bool,
 }
 
@@ -124,7 +128,7 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Never ends.
+    /// Never returns.
     async fn run(mut self) {
         let mut ticks = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -148,14 +152,15 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Lists the pods, and does what is to be done. What fails keeps nothing else from being tried.
+    /// Lists the pods and executes a fresh plan. A failure in one action does not prevent the
+    /// others.
     async fn look(&mut self) -> anyhow::Result<()> {
         let Pools { replica, secured, .. } = self.pools;
         self.listing =
             Listing::take(self.kubernetes, &self.namespace, replica.cluster_id()).await?;
         replica.read_barrier().await?;
         let mut token = Ok(());
-        // A farm without certificates knows no tokens.
+        // A farm without TLS does not use join tokens.
         if let Some(credentials) = secured.get() {
             let place = (self.kubernetes, self.namespace.as_str());
             token = self.token.keep(place, (credentials, replica)).await;
@@ -178,7 +183,8 @@ impl<'a> Keeper<'a> {
         let Pools { replica, sessions, .. } = self.pools;
         let (mut answering, state) = (sessions.connected(), replica.view());
         let (declined, unfit) = (sessions.declined(), sessions.unfit());
-        // What it lacks may be taken by the job that it runs.
+        // An unhealthy agent with a lease still counts, because its own job may be using the
+        // resources that the agent lacks.
         let is_useless =
             |agent| unfit.contains_key(&agent) && state.leases_of(agent).next().is_none();
         answering.retain(|(agent, _)| !declined.contains_key(agent) && !is_useless(*agent));
@@ -199,14 +205,14 @@ impl<'a> Keeper<'a> {
                 true
             }
             Some(tally) if refused.has_ended && tally.ready == 0 => tally.wanted > 0,
-            // It is told until the next try.
+            // Keep reporting the failure until the next attempt.
             Some(tally) => tally.create > 0,
             None => false,
         });
         plan
     }
 
-    /// The rules' clock.
+    /// Returns the current time on the scaling policy's clock.
     fn led(&self) -> Timestamp {
         Timestamp::from_ms(self.began.elapsed().as_millis() as u64)
     }
@@ -225,7 +231,7 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Ends with the first that is refused.
+    /// Creates `pods` pods in batches, and stops after the first batch with a failure.
     async fn create(&self, template: &Template, pods: usize) -> anyhow::Result<()> {
         let path = format!("{}/pods", self.namespace);
         for made in (0..pods).step_by(CALLS_MAX) {
@@ -233,7 +239,8 @@ impl<'a> Keeper<'a> {
                 let suffix = hex::encode(random_bytes::<{ SUFFIX_DIGITS / 2 }>()?);
                 self.kubernetes.call("POST", &path, Some(&template.pod(&suffix))).await
             });
-            // All are waited for, so that the next list has them.
+            // Wait for all calls, even after a failure, so that the next list includes every
+            // created pod.
             for answer in join_all(calls).await {
                 answer?;
             }
@@ -271,7 +278,7 @@ impl<'a> Keeper<'a> {
         let pods: Vec<Pod> = pods.cloned().collect();
         let state = self.pools.replica.view();
         for pod in &pods {
-            // The next one may well end as this one did, and at once.
+            // Back off, because the next pod would probably fail in the same way.
             if pod.phase == Phase::Ended && state.agent_by_name(&pod.name).is_none() {
                 let said = self.listing.details.get(&pod.name).map_or("", |it| it.said.as_str());
                 let why = format!("pod `{}` exited before its agent registered: {said}", pod.name);
@@ -285,11 +292,12 @@ impl<'a> Keeper<'a> {
     }
 
     async fn delete_one(&self, pod: &Pod) -> anyhow::Result<()> {
-        // The plan is seconds old by now.
+        // Check again that the pod is idle, because the plan may be several seconds old.
         if !pools::is_empty(&self.pools.replica.view(), pod) {
             return Ok(());
         }
-        // One that got a node since it was listed may have an agent any moment.
+        // Delete an unscheduled pod only if it is unchanged. If it has been scheduled since the
+        // listing, its agent may start at any moment.
         let details =
             self.listing.details.get(&pod.name).filter(|_| pod.phase == Phase::Unscheduled);
         let options = details.map(|it| json!({"preconditions": {"resourceVersion": it.version}}));

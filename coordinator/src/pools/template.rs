@@ -1,7 +1,8 @@
-//! What a PodTemplate says of its pool, and the pods that are made of it.
+//! Parses a Kubernetes PodTemplate into a pool, and builds that pool's pods.
 //!
-//! What the rules count on, an agent is told by arguments that are made here of the same words: so the
-//! two cannot differ, and neither can the pod's grace period and the window that its agent leaves in.
+//! The agent's arguments are generated from the same settings that the scaling policy uses, so the
+//! two cannot disagree. Likewise, the agent's shutdown window is derived from the pod's grace
+//! period.
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
@@ -12,11 +13,11 @@ use steading_pipeline::job::{ACTIONS_LABEL, CONTAINERS_LABEL, OWN_LABELS, host_l
 
 use crate::config::is_label;
 
-/// Labels of pods: whose they are, and of which template.
+/// Pod labels that identify the pod's pool and template revision.
 pub(super) const POOL_LABEL: &str = "steading.dev/pool";
 pub(super) const REVISION_LABEL: &str = "steading.dev/revision";
 
-/// Annotations of a template, behind their prefix.
+/// Prefix of the template annotations that configure a pool. `SETTINGS` lists their names.
 const PREFIX: &str = "steading.dev/";
 const SETTINGS: [&str; 9] = [
     "min",
@@ -33,17 +34,17 @@ const SETTINGS: [&str; 9] = [
 const IDLE_SECONDS_DEFAULT: u32 = 600;
 const FALLBACK_SECONDS_DEFAULT: u32 = 120;
 
-/// Longest name of a pool, bytes: that of a pod is a host's.
+/// Maximum length of a pool name. With the suffix, a pod's name must fit a 63-byte host name.
 const NAME_BYTES_MAX: usize = 63 - 1 - SUFFIX_DIGITS;
-/// As `stead agent --slots` has it.
+/// The same limit as for `stead agent --slots`.
 const SLOTS_MAX: u32 = 256;
 
-/// Of the grace period, what the kubelet may need to pass TERM on, milliseconds.
+/// The part of the grace period that is reserved for the kubelet to deliver SIGTERM.
 const SIGNAL_MS: u64 = 1_000;
 
-/// The container that is the agent.
+/// The name of the container that runs the agent.
 const CONTAINER: &str = "agent";
-/// What only this module tells it.
+/// Agent flags that the coordinator controls. A template must not set them.
 const TOLD: [&str; 9] = [
     "--name",
     "--pool",
@@ -56,27 +57,29 @@ const TOLD: [&str; 9] = [
     "--leases-ahead",
 ];
 
-/// A pool, and what its pods are like.
+/// A pool and the template for its pods.
 #[derive(Debug)]
 pub(super) struct Template {
     pub(super) pool: Pool,
     pod: Value,
-    /// The agent's place among the containers.
+    /// The index of the agent's container in the pod spec.
     container: usize,
 }
 
-/// Whether a PodTemplate is meant to be a pool.
+/// Whether a PodTemplate has any pool annotation.
 pub(super) fn is_pool(object: &Value) -> bool {
     settings(object).next().is_some()
 }
 
 impl Template {
-    /// Reads a PodTemplate. `farm`: the cluster's id, so that pods from before a restoration are of an older
-    /// template: their agents never come.
+    /// Parses a PodTemplate.
+    ///
+    /// `farm` is the cluster ID, which is part of the revision. Pods from before a restore
+    /// therefore count as outdated, since their agents can never connect.
     ///
     /// # Errors
     ///
-    /// What an operator has to change in it.
+    /// A message that describes how to fix the template.
     pub(super) fn read(object: &Value, farm: &str) -> anyhow::Result<Self> {
         let mut pod = object["template"].clone();
         let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
@@ -114,7 +117,7 @@ impl Template {
         if let (None, Some(bytes)) =
             (argument(&args, "--store-gib"), amount(agent, "ephemeral-storage")?)
         {
-            // The other half is for workspaces.
+            // Give the blob store half of the ephemeral storage, and leave the rest for workspaces.
             args.push(format!("--store-gib={}", ((bytes / 2.0) as u64 >> 30).max(1)));
         }
         pod["spec"]["containers"][container]["args"] = json!(args);
@@ -123,7 +126,7 @@ impl Template {
         Ok(Self { pool, pod, container })
     }
 
-    /// A pod, whose name ends in `suffix`.
+    /// Builds a Pod object whose name ends in `suffix`.
     pub(super) fn pod(&self, suffix: &str) -> Value {
         let name = format!("{}-{suffix}", self.pool.name);
         let (metadata, mut spec) = (&self.pod["metadata"], self.pod["spec"].clone());
@@ -133,14 +136,14 @@ impl Template {
         let mut labels = metadata["labels"].as_object().cloned().unwrap_or_default();
         labels.insert(POOL_LABEL.into(), self.pool.name.clone().into());
         labels.insert(REVISION_LABEL.into(), self.pool.revision.clone().into());
-        // No owner: with the template Kubernetes would delete its pods, busy or not.
+        // Set no owner reference. Otherwise deleting the template would also delete busy pods.
         let metadata =
             json!({"name": name, "labels": labels, "annotations": metadata["annotations"]});
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
     }
 }
 
-/// Without labels and revision.
+/// Parses a pool's annotations. The caller fills in `labels` and `revision`.
 fn pool(object: &Value, resources: Resources) -> anyhow::Result<Pool> {
     let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     ensure!(
@@ -191,7 +194,7 @@ fn setting<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     settings(object).find(|(known, _)| *known == key).map(|(_, value)| value)
 }
 
-/// What follows the flag.
+/// Returns the value of `flag`, given as `--flag value` or `--flag=value`.
 fn argument<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
     args.iter().enumerate().find_map(|(at, arg)| match arg.strip_prefix(flag)? {
         "" => Some(args.get(at + 1).map_or("", String::as_str)),
@@ -199,7 +202,8 @@ fn argument<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
     })
 }
 
-/// The labels that an agent will have, unless it could never run a job with them.
+/// Returns the labels that the pod's agent will register with. Fails if the template's settings
+/// would prevent the agent from running jobs.
 fn announced(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<String>> {
     let containers = argument(args, "--containers").unwrap_or("off");
     ensure!(
@@ -246,14 +250,14 @@ fn resources(container: &Value) -> anyhow::Result<Resources> {
     })
 }
 
-/// What a container can count on of a resource, in processors or bytes.
+/// Returns the container's request for a resource, or else its limit, in CPUs or bytes.
 fn amount(container: &Value, name: &str) -> anyhow::Result<Option<f64>> {
     let said = |kind: &str| container["resources"][kind][name].as_str();
     let Some(text) = said("requests").or_else(|| said("limits")) else { return Ok(None) };
     quantity(text).map(Some).with_context(|| format!("invalid {name} quantity `{text}`"))
 }
 
-/// As Kubernetes writes amounts: `3400m`, `11Gi`, `1e3`.
+/// Parses a Kubernetes quantity such as `3400m`, `11Gi` or `1e3`.
 fn quantity(text: &str) -> Option<f64> {
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit = &text[number.len()..];

@@ -1,8 +1,8 @@
-//! The join token that pods of agents find in their Secret.
+//! Keeps a fresh join token in the Kubernetes Secret that agent pods read.
 //!
-//! Tokens are the farm's, so that of an earlier leader, or one that is written late, is as good as any. One
-//! that was replaced stays good: a pod may have read it just before. A pod whose token ran out all the same
-//! ends, is started again by its kubelet, and reads the new one.
+//! Tokens are valid across the farm, so a token written late or by a previous leader still works. A
+//! replaced token is not revoked, because a pod may have just read it. If a pod's token expires
+//! anyway, the agent exits, and the kubelet restarts it with the new token.
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -19,29 +19,29 @@ use crate::replica::Replica;
 
 const SECRET: &str = "agent-token";
 
-/// How long a token is good, and after how long there is another one, milliseconds.
+/// Token lifetime. The token is replaced after `RENEWED_MS`.
 const TOKEN_MS: u64 = 7 * RENEWED_MS;
 const RENEWED_MS: u64 = 24 * 3_600_000;
 
 #[derive(Default)]
 pub(super) struct Kept {
-    /// What was in the Secret at the last look.
+    /// The token that the Secret held at the last check.
     written: Option<String>,
-    /// The last one that was made here: where the Secret cannot be written, it is not made again.
+    /// The last token that this leader created. It is reused if writing the Secret fails.
     made: Option<String>,
 }
 
 impl Kept {
-    /// Whether what was last seen in the Secret wants replacing.
+    /// Whether the token last seen in the Secret needs replacing.
     pub(super) fn is_due(&self, state: &State) -> bool {
         self.written.as_ref().is_some_and(|token| !is_fresh(state, token))
     }
 
-    /// Sees to it that the Secret has a fresh one. `namespace`: its path.
+    /// Ensures that the Secret holds a fresh token. `namespace` is the namespace's API path.
     ///
     /// # Errors
     ///
-    /// The Secret cannot be read or written, or this replica does not lead.
+    /// The Secret cannot be read or written, or this replica is not the leader.
     pub(super) async fn keep(
         &mut self,
         (kubernetes, namespace): (&Kubernetes, &str),

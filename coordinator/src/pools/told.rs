@@ -1,4 +1,4 @@
-//! What operators and their monitors are told of the pools.
+//! The status of the pools, as reported to operators and in metrics.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,21 +10,22 @@ use steading_proto::v1;
 
 use super::listing::{Listing, POOLS_MAX};
 
-/// How the pools were at the leader's last look; nothing on other replicas. Clones share.
+/// The pools' status at the leader's last reconciliation. It is empty on followers. Clones share
+/// the value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Told(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
     pools: Option<v1::Pools>,
-    /// Those of them whose templates can be used.
+    /// The pools whose templates are valid.
     usable: Vec<Pool>,
-    /// Pools that have series: these stay, at zero.
+    /// The pools that have metric series. A deleted pool's series remain, with the value zero.
     observed: BTreeSet<String>,
 }
 
 impl Told {
-    /// None where this coordinator keeps no pools.
+    /// Returns the status, or `None` if this coordinator is not configured to manage pools.
     pub(crate) fn get(&self) -> Option<v1::Pools> {
         self.0.lock().pools.clone()
     }
@@ -34,7 +35,8 @@ impl Told {
         (inner.pools, inner.usable) = (Some(pools), usable);
     }
 
-    /// The slots that the pools which would do may still get.
+    /// Returns the number of slots that the pools matching `is_suitable` can still add before
+    /// reaching their maximum size.
     pub(crate) fn growth(&self, would_do: impl Fn(&Pool) -> bool) -> u32 {
         let Inner { pools, usable, .. } = &*self.0.lock();
         let more = |it: &v1::PoolInfo| {
@@ -44,7 +46,7 @@ impl Told {
         pools.iter().flat_map(|it| &it.pools).filter_map(more).fold(0, u32::saturating_add)
     }
 
-    /// Whether a pool that jobs wait for would do for this one.
+    /// Whether a pool that has queued jobs could also run `job`.
     pub(crate) fn grow_for(&self, job: &steading_core::Job) -> bool {
         let Inner { pools, usable, .. } = &*self.0.lock();
         let mut awaited = pools.iter().flat_map(|it| &it.pools).filter(|it| it.queued > 0);
@@ -75,7 +77,7 @@ impl Told {
     }
 }
 
-/// `refusal`: why the last pod was not made.
+/// Builds the status of one pool. `refusal` is the reason why the last pod could not be created.
 pub(super) fn of_pool(
     name: &str,
     tally: &Tally,

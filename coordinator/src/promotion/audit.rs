@@ -1,8 +1,12 @@
-//! The audit trail in the object store: `audit/LAST-SHA256`, each a signed envelope of `{"before": NAME, "records": […]}`.
+//! Archives and reads the audit log. Records move from the state into segments in the object store.
 //!
-//! A segment is put before the state names it, under a name that holds its hash. *Lost answer, old leader, restored
-//! farm*: what they put is named by nobody, and takes nobody's place. *Changed or removed*: reading follows the names
-//! from the state backwards, and says where that fails.
+//! Each segment, `audit/LAST-SHA256`, is a signed envelope around
+//! `{"before": NAME, "records": […]}`. It is written under a name that contains its hash before the
+//! state refers to it. A segment left by a failed proposal, an old leader or a replaced farm is
+//! therefore unreferenced, and overwrites nothing.
+//!
+//! Reading follows the chain of names backwards from the state, and reports any segment that is
+//! missing or modified.
 
 use std::time::Duration;
 
@@ -21,21 +25,22 @@ use crate::replica::ProposeError;
 const FOLDER: &str = "audit";
 const KIND: &str = "application/vnd.steading.audit+json";
 
-/// Between two looks; and a segment is due with so many records, or one that is so old, milliseconds.
+/// How often to check for a due segment. A segment is due when more than `DUE_RECORDS` records are
+/// pending or the oldest is `DUE_MS` old.
 const LOOK: Duration = Duration::from_secs(5);
 const DUE_RECORDS: usize = 500;
 const DUE_MS: u64 = 600_000;
 
-/// A segment, and a page, ends with the record that makes it larger than this, bytes.
+/// A segment or response page ends with the record that takes it past this size.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Segments that are read for one page.
+/// Maximum number of segments read for one response page.
 const READ_MAX: usize = 64;
 
-/// Begins the token of a page that goes on within the state.
+/// Prefix of a page token that continues within the records still held in the state.
 const BELOW: &str = "below-";
 
-/// As `stead audit` prints it.
+/// Formats a record as `stead audit` prints it.
 pub(crate) fn record_json(number: u64, record: &Record) -> Value {
     let mut it = json!({"number": number, "at": rfc_3339(record.at), "at_ms": record.at.as_ms(), "what": record.what, "by": record.by});
     if let Some((name, id)) = &record.project {
@@ -72,7 +77,7 @@ impl Promoter {
         }
     }
 
-    /// Moves the oldest records into a segment.
+    /// Moves the oldest records from the state into a new segment.
     pub(crate) async fn seal(&self) -> Result<(), Status> {
         let signer = self.signer().await?;
         let state = self.replica.view();
@@ -88,7 +93,7 @@ impl Promoter {
         }
     }
 
-    /// `project`: none for all.
+    /// Returns one page of the audit log. If `project` is `None`, the page covers all projects.
     pub(crate) async fn read_audit(
         &self,
         state: &State,
@@ -101,7 +106,7 @@ impl Promoter {
         };
         let (mut records, mut next, mut below) = (Vec::new(), request.page_token.clone(), u64::MAX);
         if next.is_empty() || next.starts_with(BELOW) {
-            // What was sealed since the page before is found there.
+            // Records archived since the previous page are found in the segments below.
             below = next.trim_start_matches(BELOW).parse().unwrap_or(u64::MAX);
             let (mut own, first) = within_bound(state.records().rev().filter(|it| it.0 < below));
             own.reverse();
@@ -159,7 +164,8 @@ impl Promoter {
     }
 }
 
-/// The first of them, and the number of the last of these.
+/// Takes records until they exceed `BYTES_MAX`. Returns them as JSON, with the number of the last
+/// record taken.
 fn within_bound<'a>(records: impl Iterator<Item = (u64, &'a Record)>) -> (Vec<Value>, Option<u64>) {
     let (mut taken, mut last, mut bytes) = (Vec::new(), None, 0);
     for (number, record) in records {

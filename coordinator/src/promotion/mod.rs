@@ -1,11 +1,13 @@
-//! Build once, promote many: what the leader does for it. The rules are in `core::promotion`.
+//! The leader's side of releases and deployments: build once, then promote to each environment. The
+//! rules themselves are in the state machine, `steading_core`.
 //!
-//! | | |
+//! | Module | Role |
 //! | --- | --- |
-//! | from a job's files to a release | `provenance`; `signing` has the keys and the envelope |
-//! | from `stead promote` to a run | `order` |
-//! | what time changes | `windows`, and the loop here |
-//! | what people read | `views`, `audit` |
+//! | `provenance` | Creates a release from a job's files or image |
+//! | `signing` | Release keys and signature envelopes |
+//! | `promote` | Starts the run for `stead promote` and `stead rollback` |
+//! | `freezes` | Evaluates deployment freezes for this module's review loop |
+//! | `api_views`, `audit` | API responses and the audit log |
 
 mod audit;
 mod order;
@@ -30,19 +32,19 @@ use crate::intake::documents::Documents;
 use crate::prices::Prices;
 use crate::replica::Replica;
 
-/// Between two looks whether time has changed something for a request.
+/// How often to check whether the passage of time has affected a deployment request.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Releases whose files are hashed at once.
+/// Maximum number of releases whose files are hashed concurrently.
 const HASHED_AT_ONCE: usize = 4;
 
-/// What all of it works with. Clones share it.
+/// The shared dependencies of the release and deployment operations. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct Promoter {
     pub(crate) replica: Replica,
     pub(crate) documents: Arc<Documents>,
     prices: Arc<Prices>,
-    /// Where the group keeps what is no blob.
+    /// The store for the cluster's named objects, such as audit segments.
     objects: Origin,
     hashing: Arc<Semaphore>,
 }
@@ -63,7 +65,8 @@ impl Promoter {
         }
     }
 
-    /// For ever. Apart, for an object store that hangs must hold up no request.
+    /// Reviews deployment requests and archives audit records, forever. The two loops are separate,
+    /// so that a hung object store cannot delay a deployment request.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         tokio::join!(self.keep_reviewing(), self.keep_sealing());
         Ok(())
@@ -79,27 +82,31 @@ impl Promoter {
             else {
                 continue;
             };
-            // The next look sees what came of it.
+            // A failed proposal is retried on the next tick.
             if let Err(error) = self.replica.propose(review.into()).await {
                 tracing::debug!(%error, "cannot re-evaluate deployment requests");
             }
         }
     }
 
-    /// The state, where this replica leads a farm that is in use.
+    /// Returns the state if this replica is the leader and the farm is not paused after a restore.
     fn led(&self) -> Option<Arc<State>> {
         Some(self.replica.view())
             .filter(|it| self.replica.standing().borrow().leads && !it.is_held())
     }
 }
 
-/// What the next entry of the log would be stamped with.
+/// Returns the timestamp that the next log entry would get.
 pub(crate) fn now(state: &State) -> Timestamp {
     Timestamp::from_ms(now_ms()).max(state.now())
 }
 
-/// None where it would change nothing. `clock`: the leader's. The log's time stands still while it is ahead of that, so
-/// an environment is open only where it is by both: which of them is wrong, nobody here knows.
+/// Returns a proposal that re-evaluates freezes and deployment requests, or `None` if nothing would
+/// change.
+///
+/// `clock` is the leader's clock. The log's time stands still while it is ahead of `clock`, and
+/// either could be the wrong one. An environment is therefore open only if it is open by both
+/// times.
 fn review(state: &State, clock: Timestamp) -> Option<Promotion> {
     let now = clock.max(state.now());
     let is_closed =

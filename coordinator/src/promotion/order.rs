@@ -28,7 +28,7 @@ use crate::intake::trust;
 const EVENT: &str = "workflow_dispatch";
 
 impl Promoter {
-    /// Answers the run, and the number of the release.
+    /// Starts the run for a promotion or rollback. Returns the run and the release number.
     pub(crate) async fn order(
         &self,
         state: &State,
@@ -104,7 +104,7 @@ impl Promoter {
             trust_max: Trust::Trusted,
             ref_is_known: true,
         };
-        // No cap of costs holds a rollback up.
+        // A rollback skips this check, so that a cost limit cannot block it.
         if !wanted.rollback
             && let Some(run) =
                 answered(&self.replica, &self.prices, &received, &Principal::event(), &body)?
@@ -134,7 +134,7 @@ fn meant<'a>(
     };
     let targets =
         Vec::from_iter(state.targets(project.id, name).filter(|it| of.is_empty() || it.0 == of));
-    // As it was deployed there, and not as a later run made the same bytes.
+    // Use the release that was actually deployed, not a later release with the same digest.
     let stays = Vec::from_iter(targets.iter().filter_map(|(_, it)| match digest {
         "" => it.way_back(),
         _ => it.history.iter().rfind(|it| it.digest.starts_with(digest) && !it.returned),
@@ -150,7 +150,7 @@ fn meant<'a>(
             job.run
         ));
     }
-    // Its success would make another release the way back.
+    // Refuse while a deployment is running, because its success would change the rollback target.
     let deploys = state.deploy_requests(project.id).map(|it| it.1).find(|it| {
         let release = state.release(project.id, it.release).map(|it| &it.definition);
         let target = targets.iter().find(|(of, _)| release.is_some_and(|it| it.name == *of));
@@ -184,7 +184,7 @@ fn meant<'a>(
     }
 }
 
-/// Blocks.
+/// Builds the submission that runs the workflow `file` from the release's source. Blocks.
 fn submission(
     documents: &ProjectDocuments,
     release: &Release,
@@ -199,13 +199,14 @@ fn submission(
     let _held = check_source(documents.front(), &root)?;
     let source = tree::load(documents.front().store(), &root)
         .map_err(|error| Status::data_loss(error.to_string()))?;
-    // No file of the source stands in for another repository's by having its name.
+    // A file in the source must not impersonate a remote workflow by using its
+    // `OWNER/REPO/PATH@REF` name.
     let is_own = |path: &str| !path.contains('@') || steading_pipeline::is_yaml(path);
     let mut text_of = |path: &str| match source.get(path.trim_start_matches("./")) {
         Some(Entry::File(it)) if is_own(path) && it.digest.size <= PIPELINE_BYTES_MAX as u64 => {
             Ok::<_, Status>(String::from_utf8(documents.read("workflow", &it.digest)?.into()).ok())
         }
-        // Of other repositories: as the release's run had them.
+        // Remote workflows are taken from the run that built the release.
         _ => Ok(made.called.get(path).cloned()),
     };
     let pipeline = text_of(&file)?

@@ -1,8 +1,9 @@
-//! From what a job hands in to a release and its provenance (SLSA v1.0, build level 2).
+//! Creates a release and its provenance (SLSA v1.0, build level 2) from a job's files or image.
 //!
-//! The statement says what the coordinator knows, or has hashed itself. A job's word is in it twice: which files or
-//! which image it releases, and what it patched. It is kept unsigned, and signed whenever somebody wants it: so all
-//! that is kept has the current key.
+//! The statement contains facts that the coordinator knows or has hashed itself. Only two inputs
+//! come from the job: which files or image to release, and which release it was derived from.
+//! Statements are stored unsigned and signed on request, so every retained release is signed with
+//! the current key.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -27,23 +28,26 @@ use crate::intake::documents::{DocumentError, Parsed};
 use crate::pins;
 use crate::replica::ProposeError;
 
-/// Says how `externalParameters` are to be read: `ops/docs/releases.md`.
+/// The SLSA build type, which defines the meaning of `externalParameters`. It is documented in
+/// `ops/docs/releases.md`.
 const BUILD_TYPE: &str = "urn:steading:build-type:workflow:v1";
 
-/// Files that are subjects each; of more, their list alone is.
+/// Maximum number of files that are listed as individual subjects. For a larger release, the only
+/// subject is the checksum list.
 const SUBJECTS_MAX: usize = 1_000;
 
-/// Of one release.
+/// Maximum number of SBOM files in one release.
 const SBOMS_MAX: usize = 16;
 
-/// Largest statement, bytes: signed, it is one message.
+/// Maximum size of a statement. The signed statement must fit into one gRPC message.
 const STATEMENT_BYTES_MAX: usize = 2 << 20;
 
-/// Paths with their SHA-256, in the order of their bytes.
+/// File paths with their SHA-256 hashes, sorted bytewise by path.
 type Sums = Vec<(String, String)>;
 
 impl Promoter {
-    /// Answers its project and number.
+    /// Creates a release for the job that holds `lease`. Returns the project and the release
+    /// number.
     pub(crate) async fn make_release(
         &self,
         lease: Lease,
@@ -63,7 +67,8 @@ impl Promoter {
             (self.documents.of(project.into()), run.definition.submission);
         let own = documents.clone();
         let parsed = blocking(move || own.submission(&submission)).await??;
-        // On a person's own machine the key is theirs, and says no more than that.
+        // A local run signs with the user's own key, which implies no further guarantees, so these
+        // checks apply only on a farm.
         let is_farm = !matches!(self.documents.site(), Site::Alone(_));
         if is_farm && parsed.submission.dirty {
             return Err(refused(
@@ -157,7 +162,8 @@ impl Promoter {
         self.project_signer(release.tenancy.project, trusted).await?.sign(IN_TOTO, &statement)
     }
 
-    /// The source, and the actions and images that the run has pinned so far.
+    /// Lists the resolved dependencies: the source, and the actions and images that the run has
+    /// pinned so far.
     async fn used_by(&self, run: &Run, parsed: &Parsed) -> Result<Vec<Value>, Status> {
         let it = &parsed.submission;
         let mut source =
@@ -186,7 +192,8 @@ impl Promoter {
     }
 }
 
-/// Who vouches in one project may name another's repository.
+/// Whether the run's project lists `repository`. Without this check, a client with `vouch` in one
+/// project could claim another project's repository.
 fn is_listed(state: &State, run: &Run, repository: &str) -> bool {
     let project = state.project(&run.definition.request.project);
     project
@@ -195,7 +202,7 @@ fn is_listed(state: &State, run: &Run, repository: &str) -> bool {
         .any(|it| it.eq_ignore_ascii_case(repository))
 }
 
-/// All of it that does not depend on what is released.
+/// Builds the parts of the provenance statement that do not depend on the released files.
 fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: &str) -> Value {
     let (it, definition) = (&parsed.submission, &run.definition);
     let mut workflow = json!({"path": it.file, "sha256": sha256(it.pipeline.as_bytes()), "job": job.definition.key});
@@ -206,7 +213,7 @@ fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: 
             workflow["repository"] = it.repository.as_str().into();
         }
     }
-    // Not the pool that the agent names itself.
+    // Use the pool from the agent's membership record, not the pool that the agent reports itself.
     let agent = job
         .agent
         .and_then(|it| state.agent(it))
@@ -221,7 +228,8 @@ fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: 
         "predicate": {
             "buildDefinition": {
                 "buildType": BUILD_TYPE,
-                // Of variables the names alone: provenance is handed out.
+                // Include only the names of variables, because provenance is shared with third
+                // parties.
                 "externalParameters": {"workflow": workflow, "event": it.event_name, "inputs": parsed.inputs, "env": Vec::from_iter(it.env.keys()), "vars": Vec::from_iter(it.vars.keys())},
                 "internalParameters": {"project": definition.request.project.as_str(), "trust": definition.trust().to_string(), "vouched": vouched, "agent": agent, "pool": pool},
             },
@@ -233,7 +241,8 @@ fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: 
     })
 }
 
-/// The image's repository, the release's digest, and what the statement is about.
+/// Returns the image repository (empty for files), the release's digest, and the statement's
+/// subjects.
 fn subjects(
     wanted: &v1::MakeReleaseRequest,
     sums: &Sums,
@@ -274,7 +283,8 @@ fn descriptors(sums: &Sums) -> Vec<Value> {
     sums.iter().map(|(name, sum)| json!({"name": name, "digest": {"sha256": sum}})).collect()
 }
 
-/// Of the bytes that the tree names, not of what a disk has made of them. Blocks.
+/// Computes the SHA-256 of every file in the tree. Each file is also verified against its CAS
+/// digest, so disk corruption cannot enter the provenance. Blocks.
 fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
     let Some(root) = root else { return Ok(Vec::new()) };
     let (_held, mut entries) = (check_source(front, &root)?, Vec::new());

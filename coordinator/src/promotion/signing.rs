@@ -31,27 +31,28 @@ use tonic::Status;
 use super::{Promoter, now};
 use crate::replica::ProposeError;
 
-/// Of an envelope that holds an in-toto statement; of that statement; and of its predicate.
+/// The DSSE payload type of an in-toto statement. The next two constants are the statement type and
+/// the predicate type.
 pub const IN_TOTO: &str = "application/vnd.in-toto+json";
 pub const STATEMENT: &str = "https://in-toto.io/Statement/v1";
 pub const PROVENANCE: &str = "https://slsa.dev/provenance/v1";
 
-/// For so long a key signs, milliseconds.
+/// How long a key is used for signing before it is replaced.
 const KEY_MS: u64 = 365 * 86_400_000;
 
-/// Signatures of one envelope that are looked at.
+/// Maximum number of signatures checked in one envelope.
 const SIGNATURES_MAX: usize = 16;
 
-/// Hexadecimal.
+/// Returns the SHA-256 of `bytes` in hexadecimal.
 pub fn sha256(bytes: &[u8]) -> String {
     hex::encode(digest(&SHA256, bytes))
 }
 
-/// The same of all that can be read.
+/// Reads `from` to the end and returns its SHA-256 in hexadecimal.
 ///
 /// # Errors
 ///
-/// Those of reading.
+/// Reading fails.
 pub fn sha256_of(mut from: impl std::io::Read) -> std::io::Result<String> {
     let (mut sum, mut buffer) = (aws_lc_rs::digest::Context::new(&SHA256), vec![0; 1 << 16]);
     while let len @ 1.. = from.read(&mut buffer)? {
@@ -60,17 +61,17 @@ pub fn sha256_of(mut from: impl std::io::Read) -> std::io::Result<String> {
     Ok(hex::encode(sum.finish()))
 }
 
-/// A SubjectPublicKeyInfo as PEM.
+/// Encodes a DER SubjectPublicKeyInfo as PEM.
 pub fn pem(key: &[u8]) -> String {
     let lines = String::from_iter(key.chunks(48).map(|it| BASE64_STANDARD.encode(it) + "\n"));
     format!("-----BEGIN PUBLIC KEY-----\n{lines}-----END PUBLIC KEY-----\n")
 }
 
-/// All that a text has.
+/// Returns all public keys in a PEM text, in DER.
 ///
 /// # Errors
 ///
-/// It has none.
+/// The text contains no public key.
 pub fn read_pem(text: &str) -> anyhow::Result<Vec<Vec<u8>>> {
     let keys = Vec::from_iter(
         SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes()).flatten().map(|it| it.to_vec()),
@@ -82,11 +83,12 @@ pub fn read_pem(text: &str) -> anyhow::Result<Vec<Vec<u8>>> {
     Ok(keys)
 }
 
-/// The payload of an envelope of this type, and which of the keys signed it. `keys`: SubjectPublicKeyInfo, DER.
+/// Verifies an envelope with payload type `kind`. Returns the payload and the index of the key that
+/// signed it. Each key is a DER SubjectPublicKeyInfo.
 ///
 /// # Errors
 ///
-/// It is no envelope, is of another type, or none of the keys signed it.
+/// The envelope is malformed, has another payload type, or is not signed by any of the keys.
 pub fn open(envelope: &[u8], kind: &str, keys: &[Vec<u8>]) -> anyhow::Result<(Vec<u8>, usize)> {
     #[derive(Deserialize)]
     struct Signature {
@@ -122,7 +124,8 @@ pub fn open(envelope: &[u8], kind: &str, keys: &[Vec<u8>]) -> anyhow::Result<(Ve
     }
 }
 
-/// What is signed: the type with the payload, so that neither passes for another.
+/// Returns the DSSE pre-authentication encoding. It covers both the type and the payload, so a
+/// signature cannot be reused for another type.
 fn pae(kind: &str, payload: &[u8]) -> Vec<u8> {
     [format!("DSSEv1 {} {kind} {} ", kind.len(), payload.len()).as_bytes(), payload].concat()
 }

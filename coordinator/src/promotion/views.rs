@@ -1,4 +1,5 @@
-//! Rows of promotion as messages.
+//! Converts between the state's rows for environments, releases and rollouts and their API
+//! messages.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use steading_proto::v1::rollout::Phase as Wire;
 
 use super::now;
 
-/// Commits that a request lists.
+/// Maximum number of commits listed in a deployment request.
 const COMMITS_MAX: usize = 20;
 
 const PHASES: [(Phase, Wire); 9] = [
@@ -27,7 +28,7 @@ const PHASES: [(Phase, Wire); 9] = [
     (Phase::Stuck, Wire::Stuck),
 ];
 
-/// One environment, as one caller sees it.
+/// One environment as seen by one caller.
 struct View<'a> {
     state: &'a State,
     now: Timestamp,
@@ -270,7 +271,8 @@ impl View<'_> {
         own.map_or(told.clone(), |own| self.since_live((it.release, own), told))
     }
 
-    /// The farm has no history of git: it knows what was released.
+    /// Adds the commits between the live release and the requested release. The farm has no Git
+    /// history, so the list contains only commits that were released.
     fn since_live(
         &self,
         (number, own): (u64, &Release),

@@ -21,10 +21,11 @@ use crate::zone;
 const MINUTE_MS: u64 = 60_000;
 const DAY_MINUTES: i64 = 24 * 60;
 
-/// So far the leader looks ahead, milliseconds.
+/// How far ahead the leader evaluates freezes.
 pub(super) const AHEAD_MS: u64 = 60 * MINUTE_MS;
 
-/// From its beginning to before its end, in minutes of the day, of the week, or since 1970.
+/// A freeze period, including `from` and excluding `until`. Both count minutes since midnight,
+/// since Monday or since 1970, depending on `kind`.
 pub(crate) struct Window {
     kind: Kind,
     from: i64,
@@ -85,7 +86,8 @@ impl Window {
     }
 }
 
-/// None where it is closed now, or a window cannot be read here.
+/// Returns the start of the next freeze, looking at most `AHEAD_MS` ahead. Returns `None` if a
+/// freeze is in effect or cannot be parsed.
 pub(super) fn open_until(closed: &[String], now: Timestamp) -> Option<Timestamp> {
     let windows: Vec<Window> =
         closed.iter().map(|it| Window::read(it).ok()).collect::<Option<_>>()?;
@@ -122,14 +124,14 @@ mod tests {
     #[test]
     fn a_window_follows_the_wall_clock_of_its_zone() {
         let weekend = "Fri 16:00 - Mon 07:00 Europe/Paris";
-        // In UTC: now, and until when it is open.
+        // (freeze, current time, expected start of the next freeze), with times in UTC
         for (closed, now, want) in [
             (weekend, "2026-03-27 14:30", Some("2026-03-27 15:00")),
             (weekend, "2026-03-27 15:00", None),
-            // Summer time has begun meanwhile.
+            // Daylight saving time started during this weekend.
             (weekend, "2026-03-30 04:59", None),
             (weekend, "2026-03-30 05:00", Some("2026-03-30 06:00")),
-            // That hour comes twice in this night.
+            // This hour occurs twice, because daylight saving time ends.
             ("02:00 - 03:00 Europe/Paris", "2026-10-25 01:30", None),
             ("02:00 - 03:00 europe/paris", "2026-10-24 23:30", Some("2026-10-25 00:00")),
             ("22:00 - 06:00", "2026-01-01 05:59", None),

@@ -1,40 +1,38 @@
-//! The clock on the wall, as far as it can be believed.
+//! The wall clock for timestamping log entries, with protection against forward jumps.
 //!
-//! What the leader stamps stays in the log for ever, and time in it never goes back: one
-//! entry of next year would end every request id and every deadline of this one. So a
-//! clock that jumps ahead is not followed for [`DOUBT_MS`]: in a group the others notice
-//! within that time that it differs from theirs, and take the lead from its replica.
-//! Where nobody does (the others jumped as well, or there are none) it was set right.
+//! The log's time never goes backwards, so one entry dated next year would permanently expire all
+//! request IDs and deadlines. A forward jump is therefore ignored for `JUMP_IGNORED_MS`. Within
+//! that time, the other replicas detect the skew and take over leadership. If they do not, because
+//! their clocks jumped too or the replica is alone, the jump is accepted as a correction.
 
 use nix::time::{ClockId, clock_gettime};
 use steading_model::Timestamp;
 
-/// How far the clock may be ahead of where it was and the time that passed since,
-/// milliseconds: it is adjusted a little all the time.
+/// The largest forward step that counts as a normal clock adjustment rather than a jump.
 const JUMP_MS: u64 = 1_000;
 
-/// How long a jump is not believed, milliseconds: some rounds of the peers' comparison and a
-/// hand-over.
+/// How long a jump is ignored. This covers several rounds of clock comparison and a leadership
+/// transfer.
 const DOUBT_MS: u64 = 10_000;
 
-/// A reading, with when it was taken on the clock that nobody sets and that runs on while
-/// the machine sleeps.
+/// A simultaneous reading of the wall clock and of `CLOCK_BOOTTIME`, which cannot be set and keeps
+/// running during suspend.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     wall_ms: u64,
     boot_ms: u64,
 }
 
-/// The clock on the wall.
+/// A wall clock that delays forward jumps.
 #[derive(Debug, Default)]
 pub(crate) struct Clock {
     believed: Option<Reading>,
-    /// When the jump that is not believed yet was seen, on the other clock.
+    /// The boot-clock time at which the currently ignored jump was first seen.
     jumped_ms: Option<u64>,
 }
 
 impl Clock {
-    /// What to stamp now.
+    /// Returns the timestamp for a new log entry.
     pub(crate) fn now(&mut self) -> Timestamp {
         let wall_ms = steading_base::now_ms();
         let boot = clock_gettime(ClockId::CLOCK_BOOTTIME);
@@ -62,7 +60,8 @@ impl Clock {
                 return expected;
             }
         }
-        // Also one that was set back: the log's time waits for it.
+        // A backward step is accepted at once. The log's time then stands still until the clock
+        // catches up.
         *self = Self { believed: Some(new), jumped_ms: None };
         new.wall_ms
     }
@@ -75,7 +74,7 @@ mod tests {
     #[test]
     fn a_clock_that_jumps_ahead_is_believed_when_nobody_contradicts() {
         check(&[(0, 1_000_000, 1_000_000), (100, 1_000_100, 1_000_100)]);
-        // Adjusted by less than a second, again and again.
+        // Repeated adjustments of less than a second are followed.
         check(&[(0, 1_000, 1_000), (100, 2_000, 2_000), (200, 3_000, 3_000)]);
         check(&[
             (0, 1_000, 1_000),
@@ -92,7 +91,7 @@ mod tests {
             (0, 1_000, 1_000),
             (100, 90_000_000, 1_100),
             (5_000, 6_000, 6_000),
-            // The next one is doubted from its own beginning.
+            // A second jump gets its own full delay.
             (9_000, 90_000_000, 10_000),
             (18_000, 90_009_000, 19_000),
             (19_100, 90_010_100, 90_010_100),
@@ -105,7 +104,7 @@ mod tests {
         check(&[(0, 1_000, 1_000), (30_000_000, 30_001_000, 30_001_000)]);
     }
 
-    /// Plays readings (other clock, wall, what is stamped).
+    /// Feeds readings of the form (boot clock, wall clock, expected timestamp) to a clock.
     fn check(story: &[(u64, u64, u64)]) {
         let mut clock = Clock::default();
         for &(boot_ms, wall_ms, want) in story {

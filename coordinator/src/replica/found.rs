@@ -1,8 +1,8 @@
-//! A new group of one that goes on from a state: how a backup comes back, and how a
-//! survivor goes on alone.
+//! Creates a new single-replica cluster from an existing state, for restoring a backup or
+//! recovering from a lost quorum.
 //!
-//! Everything is made beside the replica's directory and takes its place at the end, by
-//! one exchange of names: a power cut leaves what was there, or all of the new.
+//! The new directory is built next to the old one, and the two are swapped in one atomic rename. A
+//! power failure leaves either the old directory or the complete new one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,26 +19,25 @@ use super::snapshot::{self, Header};
 use super::vfs::{RealFs, Vfs};
 use super::wal::{self, Position, Promise, Wal, WalOptions};
 
-/// A group that was just made.
+/// Describes a newly created cluster.
 #[derive(Clone, Debug)]
 pub struct Founded {
-    /// Names the new group.
     pub cluster_id: String,
-    /// Runs that go on in it.
+    /// The number of unfinished runs that carry over.
     pub open_runs: usize,
-    /// No job begins before an admin says so.
+    /// True if the farm is paused until an admin resumes it.
     pub held: bool,
-    /// Where the directory of the old group is now, if there was one.
+    /// The new location of the old cluster's directory, if one existed.
     pub set_aside: Option<PathBuf>,
 }
 
-/// Makes `dir` the directory of the one replica of a new group, which goes on from `state`,
-/// the state after `at` of another group. What is there now is set aside. `held`: no job begins
-/// before an admin says so.
+/// Makes `dir` the only replica of a new cluster that starts from `state`, which another cluster
+/// reached at log position `at`. An existing directory is moved aside. With `held`, no job starts
+/// until an admin resumes the farm.
 ///
 /// # Errors
 ///
-/// [`StartError`]; then `dir` is as it was.
+/// [`StartError`], in which case `dir` is unchanged.
 pub(crate) fn found(
     dir: &Path,
     segment_bytes: u64,
@@ -54,7 +53,7 @@ pub(crate) fn found(
     drop(state.take_writes());
 
     let new = dir.with_extension("new");
-    // Of a try that was cut off.
+    // Remove the leftovers of an interrupted attempt.
     if_there(std::fs::remove_dir_all(&new)).map_err(io_error(&new))?;
     let snapshots = new.join("snapshots");
     for dir in [&new, &snapshots] {
@@ -71,7 +70,7 @@ pub(crate) fn found(
     let promise = Promise { term: base.term, vote: 0, commit: base.index };
     drop(Wal::create(Arc::clone(&vfs), options, base, promise)?);
     let membership = Membership::single(FIRST_REPLICA);
-    // All members of the new group begin with this chain, whoever made it.
+    // Every replica of the new cluster starts from this hash chain, whichever version computed it.
     let (chain, hashed_by) = (state.chain(), FEATURE_LEVEL);
     let header = Header { at: base, membership, chain, hashed_by };
     snapshot::write(&*vfs, &snapshots, &header, &state)?;
@@ -82,7 +81,7 @@ pub(crate) fn found(
     Ok(Founded { cluster_id: identity.cluster_id, open_runs, held, set_aside })
 }
 
-/// Puts `new` where `dir` is.
+/// Moves `new` to `dir`. Returns the path to which the previous `dir` was moved, if it existed.
 fn take_place(vfs: &dyn Vfs, new: &Path, dir: &Path) -> Result<Option<PathBuf>, StartError> {
     let parent = dir.parent().unwrap_or(Path::new("/"));
     let set_aside = if dir.exists() {

@@ -1,4 +1,5 @@
-//! What others in the process ask of a member of a group.
+//! The cluster operations of the [`Replica`] handle: membership, leadership transfer, Raft messages
+//! and snapshots.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,13 +20,14 @@ use super::vfs::RealFs;
 use super::wal::Position;
 use super::{ProposeError, Replica};
 
-/// How long a transfer of leadership may take. Raft gives up after an election timeout.
+/// Timeout for a leadership transfer. Raft itself aborts a transfer after one election timeout.
 const TRANSFER_MAX: Duration = Duration::from_secs(1);
 
-/// How long a planned end of its lead waits for those who need it.
+/// How long a planned leadership change waits for tasks that still need this leader.
 const NEEDED_MAX: Duration = Duration::from_secs(3);
 
-/// A snapshot that is coming in. Removed again unless it is installed.
+/// The temporary file of a snapshot that is being received. It is deleted on drop unless the
+/// snapshot was installed.
 #[derive(Debug)]
 pub struct Incoming {
     file: File,
@@ -44,13 +46,14 @@ impl Write for Incoming {
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        // Renamed, if it was installed; else a start removes what stays.
+        // The file is already gone if the snapshot was installed. After any other failure, the next
+        // startup removes it.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
 impl Replica {
-    /// Its number in the group.
+    /// Returns this replica's Raft ID.
     pub fn id(&self) -> u64 {
         self.names.joined.replica_id
     }
@@ -59,27 +62,27 @@ impl Replica {
         &self.names.joined.cluster_id
     }
 
-    /// The name of its directory, and so of itself in certificates.
+    /// Returns the ID of the replica's directory, which is also the replica's name in certificates.
     pub fn storage_id(&self) -> &str {
         &self.names.joined.storage_id
     }
 
-    /// Who leads.
+    /// Returns a watch on the Raft status, including the current leader.
     pub fn standing(&self) -> watch::Receiver<Standing> {
         self.standing.clone()
     }
 
-    /// Who belongs to the group, as far as this replica has applied.
+    /// Returns the cluster membership that this replica has applied.
     pub fn membership(&self) -> Arc<Membership> {
         Arc::clone(&self.membership.borrow())
     }
 
-    /// The members, whenever they change.
+    /// Returns a watch on the cluster membership.
     pub fn membership_changes(&self) -> watch::Receiver<Arc<Membership>> {
         self.membership.clone()
     }
 
-    /// The group as this replica sees it.
+    /// Returns this replica's view of the cluster.
     ///
     /// # Errors
     ///
@@ -90,13 +93,14 @@ impl Replica {
         answer.await.map_err(|_| ProposeError::Stopped)
     }
 
-    /// How often it has gone through what there was to do since it started; 0 as long as it
-    /// takes in what the log holds. Where there are others it is done several times a second.
+    /// Returns the number of completed event loop rounds, which is 0 while the log is being
+    /// replayed. A replica with peers completes several rounds per second.
     pub fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// Hears a message of another member. Raft says again what is dropped.
+    /// Passes a message from another replica to Raft. If the call fails, Raft eventually resends
+    /// the message.
     ///
     /// # Errors
     ///
@@ -105,21 +109,22 @@ impl Replica {
         self.order(Order::Step(message))
     }
 
-    /// A member cannot be reached at the moment: less is sent to it until it answers.
+    /// Reports that a member is unreachable. Raft then only probes the member until it responds.
     pub fn report_unreachable(&self, member: u64) {
-        // Said again with the next message that cannot be sent.
+        // If this report is dropped, the next failed message repeats it.
         let _ = self.order(Order::Unreachable(member));
     }
 
-    /// A member's process has ended: where it listened a moment ago, nobody does.
+    /// Reports that a member's process has exited: its address now refuses connections.
     pub fn report_over(&self, member: u64) {
-        // Else it is missed when it has said nothing for long enough.
+        // If this report is dropped, the normal timeout detects the loss.
         let _ = self.order(Order::Over(member));
     }
 
-    /// How it went with the snapshot of this index. Must be told of every
-    /// [`MessageType::MsgSnapshot`]: nothing else is sent to that member before. Where it was
-    /// refused it is read again here, and made anew if it rotted.
+    /// Reports the outcome of sending the snapshot at `index`.
+    ///
+    /// Call this for every [`MessageType::MsgSnapshot`], because Raft sends the member nothing else
+    /// until then. A rejected snapshot is verified locally, and re-created if it is corrupt.
     pub async fn report_snapshot(&self, member: u64, index: u64, shipped: Shipped) {
         if shipped == Shipped::Refused {
             let dir = self.names.snapshots.clone();
@@ -133,37 +138,40 @@ impl Replica {
         self.insist(|| Order::SnapshotSent(member, shipped == Shipped::Taken)).await;
     }
 
-    /// Orders what has to be known, however busy the replica is.
+    /// Sends a command that must not be dropped, retrying while the queue is full.
     async fn insist(&self, order: impl Fn() -> Order) {
         while let Err(ProposeError::Busy) = self.order(order()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    /// Whether this replica had better not lead, for this reason. One that leads hands over.
+    /// Sets or clears a reason why this replica should not be the leader. If the replica is the
+    /// leader, it transfers leadership.
     pub fn bar(&self, why: Bar, barred: bool) {
-        // Said again by whoever looks after it.
+        // If this update is dropped, the caller's next periodic check repeats it.
         let _ = self.order(Order::Bar(why, barred));
     }
 
-    /// Puts off a transfer and a stop while it is held, for a few seconds. None where this replica does not lead.
+    /// Returns a guard that delays a leadership transfer or shutdown by up to a few seconds.
+    /// Returns `None` if this replica is not the leader.
     pub(crate) async fn keep_leading(&self) -> Option<impl Send> {
         let held = Arc::clone(&self.needed).read_owned().await;
         self.standing.borrow().leads.then_some(held)
     }
 
-    /// Before a transfer or a stop: waits for those who hold that, and keeps others from it while this is held.
+    /// Waits for all `keep_leading` guards before a leadership transfer or shutdown. No new guard
+    /// is issued while the returned value is held.
     pub(crate) async fn until_not_needed(&self) -> impl Send + use<> {
         tokio::time::timeout(NEEDED_MAX, Arc::clone(&self.needed).write_owned()).await
     }
 
-    /// Hands leadership to `to`, or to the member that is furthest, and returns once this
-    /// replica follows another.
+    /// Transfers leadership to `to`, or else to the most up-to-date member, and waits until another
+    /// replica leads.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::NotLeader`] if it does not lead, [`ProposeError::Busy`] if it still
-    /// does when the time is over.
+    /// [`ProposeError::NotLeader`] if this replica is not the leader. [`ProposeError::Busy`] if the
+    /// transfer times out.
     pub async fn transfer(&self, to: Option<u64>) -> Result<(), ProposeError> {
         let mut standing = self.standing.clone();
         let me = self.id();
@@ -179,34 +187,34 @@ impl Replica {
         }
     }
 
-    /// Changes who belongs to the group, and returns once the change is applied here.
+    /// Changes the cluster membership, and waits until this replica has applied the change.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::Busy`]: another change is under way, so that nothing happened.
-    /// [`ProposeError::Unknown`]: leadership was lost before the outcome was known.
+    /// [`ProposeError::Busy`] if another change is in progress; the request then had no effect.
+    /// [`ProposeError::Unknown`] if leadership was lost before the outcome was known.
     pub async fn change_membership(&self, change: ConfChangeV2) -> Result<(), ProposeError> {
         let (ended, answer) = oneshot::channel();
         self.order(Order::Change(change, ended))?;
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// The file of the snapshot that a [`MessageType::MsgSnapshot`] of this index speaks of.
-    /// Blocks.
+    /// Opens the snapshot file for a [`MessageType::MsgSnapshot`] at `index`. Blocks.
     ///
     /// # Errors
     ///
-    /// It is gone: report that the snapshot was not sent, and Raft asks for a newer one.
+    /// The file no longer exists. Report the snapshot as not sent, so that Raft requests a newer
+    /// one.
     pub fn open_snapshot(&self, index: u64) -> io::Result<File> {
         let path = snapshot::find(&RealFs, &self.names.snapshots, index);
         File::open(path.map_err(io::Error::other)?)
     }
 
-    /// Where a snapshot goes that comes in. Blocks.
+    /// Creates a temporary file for receiving a snapshot. Blocks.
     ///
     /// # Errors
     ///
-    /// The file cannot be made.
+    /// The file cannot be created.
     pub fn incoming_snapshot(&self) -> io::Result<Incoming> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -214,12 +222,12 @@ impl Replica {
         Ok(Incoming { file: File::create(&path)?, path })
     }
 
-    /// Checks a snapshot that came in, whole, puts it in its place and hands it to Raft with
-    /// the message that announced it. It is installed when [`Replica::view`] has its state.
+    /// Verifies and stages a fully received snapshot, and passes it to Raft with its `message`.
+    /// Installation is complete once [`Replica::view`] shows the snapshot's state.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError`]: the file is not what the message says.
+    /// [`SnapshotError`] if the file is corrupt or does not match the message.
     pub async fn install_snapshot(
         &self,
         incoming: Incoming,
@@ -239,17 +247,17 @@ impl Replica {
     }
 }
 
-/// How it went with a snapshot that was to go to another member.
+/// The outcome of sending a snapshot to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shipped {
     Taken,
-    /// It was not taken there, or could not be read here.
+    /// The peer rejected the snapshot, or the local file was unreadable.
     Refused,
-    /// It got lost on the way.
+    /// The transfer failed in transit.
     Lost,
 }
 
-/// Why a snapshot that came in is not installed.
+/// The reason why a received snapshot was not installed.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
     #[error(transparent)]
@@ -258,7 +266,7 @@ pub enum InstallError {
     Replica(ProposeError),
 }
 
-/// Makes the file durable, checks it and gives it its name. Blocks.
+/// Syncs and verifies the received file, and renames it to its staged name. Blocks.
 fn stage(incoming: &Incoming, dir: &Path, at: Position) -> Result<Staged, SnapshotError> {
     incoming.file.sync_all().map_err(io_error("keep", dir))?;
     let (header, state) = snapshot::stage(&RealFs, dir, &incoming.path, at)?;

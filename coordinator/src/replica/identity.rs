@@ -1,5 +1,7 @@
-//! Who this replica is: `node.json`, written last when a replica is made, so
-//! that a directory without it holds nothing that was ever acknowledged.
+//! The replica's identity, stored in `node.json`, and the lock on its directory.
+//!
+//! `node.json` is the last file written when a replica is created, so a directory without it holds
+//! no acknowledged data.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,29 +12,29 @@ use steading_base::{FileError, if_there, io_error};
 use super::vfs::{RealFs, Vfs, read_all};
 use super::wal::LogId;
 
-/// The one format of the directory that this version reads.
+/// The only directory format that this version reads.
 const FORMAT: u32 = 1;
 
 const FILE: &str = "node.json";
 
-/// The replica's own folder, in its coordinator's data directory.
+/// The replica's subdirectory in the coordinator's data directory.
 const DIR: &str = "replica";
 
-/// The id of the replica that founded the group.
+/// The ID of the replica that created the cluster.
 pub const FIRST_REPLICA: u64 = 1;
 
-/// Where the coordinator of this data directory says which replica it is.
+/// Returns the path of `node.json` for a coordinator's data directory.
 pub(crate) fn node_file(data_dir: &Path) -> PathBuf {
     data_dir.join(DIR).join(FILE)
 }
 
-/// Whether the coordinator of this data directory belongs to a group: it founded or joined
-/// one, and goes on with it whenever it starts.
+/// Whether the data directory belongs to a cluster that it created or joined. Such a coordinator
+/// resumes with that cluster on every start.
 pub fn is_member(data_dir: &Path) -> bool {
     node_file(data_dir).exists()
 }
 
-/// Why a directory is not this replica's.
+/// An error in locking a replica's directory, or in reading or writing its identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(transparent)]
@@ -52,19 +54,19 @@ pub enum IdentityError {
     Format { path: PathBuf, format: u32 },
 }
 
-/// Names a replica and the group that it belongs to.
+/// The IDs of a replica and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// Random; minted with the group.
+    /// Generated randomly when the cluster is created.
     pub cluster_id: String,
-    /// Never used twice in a group: an empty disk is a new replica.
+    /// Never reused within a cluster. A coordinator with an empty disk joins as a new replica.
     pub replica_id: u64,
-    /// Random; minted with this directory. Also names the log.
+    /// Generated randomly when the directory is created. The log's ID is derived from it.
     pub storage_id: String,
     pub format: u32,
 }
 
-/// Who a directory is to be in a group that admitted it.
+/// The identity that a cluster assigned to a joining replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
     pub cluster_id: String,
@@ -73,19 +75,19 @@ pub struct Joined {
 }
 
 impl Identity {
-    /// One that a group admitted.
+    /// Creates the identity of a replica that joined an existing cluster.
     pub(crate) fn joined(joined: &Joined) -> Self {
         let Joined { cluster_id, replica_id, storage_id } = joined.clone();
         Self { cluster_id, replica_id, storage_id, format: FORMAT }
     }
 
-    /// The names without the format.
+    /// Returns the IDs without the format number.
     pub(crate) fn names(&self) -> Joined {
         let Self { cluster_id, replica_id, storage_id, .. } = self.clone();
         Joined { cluster_id, replica_id, storage_id }
     }
 
-    /// The first replica of a new group, from 32 random bytes.
+    /// Creates the identity of a new cluster's first replica from 32 random bytes.
     pub(crate) fn first(random: [u8; 32]) -> Self {
         Self {
             cluster_id: hex::encode(&random[..16]),
@@ -95,14 +97,14 @@ impl Identity {
         }
     }
 
-    /// The id that this replica's log carries in every frame.
+    /// Returns the ID that is stored in every frame of this replica's log.
     pub(crate) fn log_id(&self) -> LogId {
         let mut id = [0; 16];
         id.copy_from_slice(&blake3::hash(self.storage_id.as_bytes()).as_bytes()[..16]);
         LogId(id)
     }
 
-    /// Reads `node.json`; `None` where there is none.
+    /// Reads `node.json`, or returns `None` if the file does not exist.
     ///
     /// # Errors
     ///
@@ -120,7 +122,7 @@ impl Identity {
         }
     }
 
-    /// Writes `node.json`, durable when this returns.
+    /// Writes `node.json` atomically and durably.
     ///
     /// # Errors
     ///
@@ -138,16 +140,16 @@ impl Identity {
     }
 }
 
-/// Keeps other processes out of a directory for as long as it lives.
+/// An exclusive lock on a directory, released on drop.
 #[derive(Debug)]
 pub struct DirLock(#[expect(dead_code, reason = "holds the lock")] File);
 
 impl DirLock {
-    /// Takes the lock of `dir`, making the directory where it is missing.
+    /// Locks `dir`, creating the directory if it is missing.
     ///
     /// # Errors
     ///
-    /// [`IdentityError::Locked`] if another process has it, [`IdentityError::Io`].
+    /// [`IdentityError::Locked`] if another process holds the lock, or [`IdentityError::Io`].
     pub fn take(dir: &Path) -> Result<Self, IdentityError> {
         RealFs.create_dir(dir).map_err(io_error("make", dir))?;
         let path = dir.join("LOCK");

@@ -1,6 +1,8 @@
-//! The image of the state on disk: what a start loads before it replays the log.
-//! It can always be made again from a snapshot and the log, so it is believed only
-//! after every row was checked, and set aside otherwise.
+//! The state image: an on-disk checkpoint of the state, which startup loads before replaying the
+//! log.
+//!
+//! The image can always be rebuilt from a snapshot and the log. It is therefore used only if every
+//! row passes its checksum, and is moved aside otherwise.
 #![cfg_attr(
     not(any(test, feature = "testkit")),
     allow(unreachable_pub, reason = "reached from outside by tests only")
@@ -16,27 +18,26 @@ use super::membership::Membership;
 use super::snapshot::Header;
 use super::wal::Position;
 
-/// Largest row, bytes. Larger values would go to files of their own in sled, which it
-/// never syncs.
+/// Maximum size of a row. sled would store larger values in separate files, which it never syncs.
 pub(crate) const ROW_BYTES_MAX: usize = 256 << 10;
 
 /// Limit on the rows of one write to the store. sled frees nothing during a batch and needs several
 /// KiB for each row, and the allocator never returns that memory.
 pub(crate) const BATCH_ROWS_MAX: usize = 4_096;
 
-/// Key of the row that says what the others are.
+/// Key of the metadata row.
 const META_KEY: &[u8] = b"m";
 
-/// What begins the key of a row of the state.
+/// Key prefix of the state's rows.
 const ROW_PREFIX: u8 = b's';
 
-/// Bytes of a row's own digest, in front of its value.
+/// Length of the digest that precedes each row's value.
 const DIGEST_BYTES: usize = 16;
 
-/// A row: key and value; `None` removes it.
+/// A row's key and new value. `None` deletes the row.
 pub(crate) type Write = (Vec<u8>, Option<Vec<u8>>);
 
-/// Why the image is of no use. Never a reason not to start.
+/// The reason why the image is unusable. The replica can still start from a snapshot and the log.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error("state image storage error: {0}")]
@@ -57,33 +58,34 @@ pub enum ImageError {
     ChainDiffers,
 }
 
-/// Rows on a disk. The real one is [`super::image_sled::SledStore`].
+/// Key-value storage for the image. Production uses `SledStore`.
 pub trait ImageStore: Debug + Send {
-    /// Shows every row, in the order of keys.
+    /// Calls `each` for every row, in key order.
     ///
     /// # Errors
     ///
-    /// [`ImageError`]. The same holds for all of this trait.
+    /// [`ImageError`], as for all methods of this trait.
     fn scan(&self, each: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), ImageError>;
 
-    /// One row.
+    /// Returns the value of one row.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ImageError>;
 
-    /// Writes all or nothing, and returns once it is durable.
+    /// Writes a batch atomically and durably.
     fn write(&mut self, batch: Vec<Write>) -> Result<(), ImageError>;
 
-    /// Puts what is there out of the way, for people to look at, and begins empty.
+    /// Moves the current data aside for inspection, and leaves the store empty.
     fn set_aside(&mut self) -> Result<(), ImageError>;
 }
 
-/// The row behind [`META_KEY`].
+/// The value stored under [`META_KEY`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct MetaRow {
     at: Position,
     membership: Membership,
     chain: [u8; 32],
     hashed_by: u32,
-    /// Number of rows, and the sum of their digests, in two halves.
+    /// The number of state rows. `sum_low` and `sum_high` are the two halves of the sum of the
+    /// rows' digests.
     rows: u64,
     sum_low: u64,
     sum_high: u64,
@@ -91,7 +93,7 @@ struct MetaRow {
 
 record! { MetaRow { at, membership, chain, rows, sum_low, sum_high, hashed_by } }
 
-/// The image, with the digest over all of its rows.
+/// The state image, with a running checksum over all rows.
 #[derive(Debug)]
 pub(crate) struct Image {
     store: Box<dyn ImageStore>,
@@ -104,11 +106,11 @@ impl Image {
         Self { store, rows: 0, sum: 0 }
     }
 
-    /// Reads and checks everything; `None` for an empty image.
+    /// Reads and verifies the whole image. Returns `None` if the image is empty.
     ///
     /// # Errors
     ///
-    /// [`ImageError`]; then the image should be set aside.
+    /// [`ImageError`], after which the caller should move the image aside.
     pub(crate) fn load(&mut self) -> Result<Option<(Header, State)>, ImageError> {
         let mut meta = None;
         let mut rows = Vec::new();
@@ -149,7 +151,7 @@ impl Image {
         Ok(Some((Header { at, membership, chain, hashed_by }, state)))
     }
 
-    /// Brings the image to `meta` by `writes`, whose keys must be distinct.
+    /// Applies `writes`, whose keys must be distinct, and records `meta` as the image's header.
     ///
     /// Up to [`BATCH_ROWS_MAX`] rows are written atomically. More rows take several batches, with
     /// the metadata row in the last. After a crash between batches, the rows do not match the
@@ -157,7 +159,7 @@ impl Image {
     ///
     /// # Errors
     ///
-    /// [`ImageError`]; then the image should be set aside.
+    /// [`ImageError`], after which the caller should move the image aside.
     pub(crate) fn write(
         &mut self,
         meta: &Header,
@@ -205,7 +207,7 @@ impl Image {
         Ok(())
     }
 
-    /// Begins empty, whatever there is.
+    /// Ensures that the image is empty, moving any existing data aside.
     ///
     /// # Errors
     ///
@@ -221,7 +223,7 @@ impl Image {
         }
     }
 
-    /// Puts what is there out of the way and begins empty.
+    /// Moves the current data aside and leaves the image empty.
     ///
     /// # Errors
     ///
@@ -250,7 +252,7 @@ const fn high(sum: u128) -> u64 {
     (sum >> 64) as u64
 }
 
-/// A directory's name with a number that is free: `image.bad.3`.
+/// Returns an unused path for moving `dir` aside, such as `image.bad.3`.
 pub(crate) fn free_name(dir: &std::path::Path) -> PathBuf {
     let name = dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let mut number = 1u32;

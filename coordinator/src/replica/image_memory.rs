@@ -1,4 +1,4 @@
-//! The image's twin in memory, for the simulator and for tests.
+//! An in-memory store for the state image, used by the simulator and by tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 
 use super::image::{ImageError, ImageStore, Write};
 
-/// The twin of sled for the simulator: rows in memory, which clones share.
+/// An in-memory replacement for sled. Clones share the rows.
 #[derive(Clone, Debug, Default)]
 pub struct MemStore(Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>);
 
 impl MemStore {
-    /// Runs over the rows as they are on "disk": for tests that damage them.
+    /// Gives direct access to the stored rows, so that tests can corrupt them.
     pub fn with<T>(&self, run: impl FnOnce(&mut BTreeMap<Vec<u8>, Vec<u8>>) -> T) -> T {
         run(&mut self.0.lock())
     }

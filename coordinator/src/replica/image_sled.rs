@@ -1,4 +1,4 @@
-//! The image in sled: one tree, written in atomic batches.
+//! Stores the state image in a single sled tree, written in atomic batches.
 #![cfg_attr(
     not(any(test, feature = "testkit")),
     allow(unreachable_pub, reason = "reached from outside by tests only")
@@ -15,25 +15,25 @@ use steading_base::if_there;
 
 use super::image::{ImageError, ImageStore, Write, free_name};
 
-/// Where sled keeps everything, in its directory.
+/// The name of sled's data file within its directory.
 const DATA_FILE: &str = "db";
 
 /// The size of sled's cache, in bytes. The cache is small because the image is read only at startup,
 /// and because sled counts a page at its size on disk, which is a fraction of its size in memory.
 const CACHE_BYTES: u64 = 4 << 20;
 
-/// How long a file may still be locked by a handle that this process has dropped: sled's own
-/// threads let go of it a moment later. The directory's lock keeps other processes out.
+/// How long to wait for sled's background threads to release the file lock of a dropped handle.
+/// Other processes are already excluded by the directory lock.
 const UNLOCK_MAX: Duration = Duration::from_secs(10);
 
-/// Between two looks at that.
+/// Interval between attempts to take the file lock.
 const UNLOCK_PERIOD: Duration = Duration::from_millis(5);
 
-/// How many images that were set aside are kept for people to look at.
+/// Number of moved-aside images that are kept for inspection.
 const SET_ASIDE_MAX: u32 = 3;
 
-/// sled in a directory of its own, which is made with the first checkpoint: most runs
-/// on a laptop end before one is due, and need not wait for sled.
+/// A sled database in its own directory. The database is created at the first checkpoint, so
+/// short-lived replicas never pay for opening sled.
 #[derive(Debug)]
 pub struct SledStore {
     dir: PathBuf,
@@ -43,22 +43,23 @@ pub struct SledStore {
 #[derive(Debug)]
 struct Open {
     db: sled::Db,
-    /// sled's own file: its `flush` does not reach the disk on Linux, so this is
-    /// synced behind it.
+    /// sled's data file. sled's `flush` does not reach the disk on Linux, so this file is synced
+    /// after each flush.
     file: File,
 }
 
 impl SledStore {
-    /// It shows no rows, whatever is in `dir`.
+    /// Creates a store that appears empty, whatever `dir` contains.
     pub(super) const fn unopened(dir: PathBuf) -> Self {
         Self { open: None, dir }
     }
 
-    /// Opens what is in `dir`, or sets it aside and begins empty.
+    /// Opens the database in `dir`. An unreadable database is moved aside, and the store starts
+    /// empty.
     ///
     /// # Errors
     ///
-    /// [`ImageError::Store`] if what is there cannot even be set aside.
+    /// [`ImageError::Store`] if the unreadable database cannot be moved.
     pub fn open(dir: PathBuf) -> Result<Self, ImageError> {
         let mut store = Self::unopened(dir);
         if store.dir.exists() {
@@ -105,7 +106,8 @@ impl ImageStore for SledStore {
         }
         let Open { db, file } = match &mut self.open {
             Some(open) => open,
-            // It could not be set aside, and old rows must not get between new ones.
+            // The old image could not be moved aside. Refuse to write, so that old and new rows are
+            // never mixed.
             None if self.dir.exists() => {
                 return Err(ImageError::Store(
                     "a failed state image could not be moved aside".into(),
@@ -121,7 +123,7 @@ impl ImageStore for SledStore {
     }
 
     fn set_aside(&mut self) -> Result<(), ImageError> {
-        // sled's errors last as long as the handle.
+        // Drop the handle, because sled keeps returning an error for as long as the handle lives.
         self.open = None;
         if self.dir.exists() {
             let aside = free_name(&self.dir);
@@ -133,8 +135,8 @@ impl ImageStore for SledStore {
     }
 }
 
-/// Removes images that were set aside long ago: a disk that fails again and again
-/// must not fill up with them.
+/// Removes the image that was moved aside `SET_ASIDE_MAX` images before `aside`, so that repeated
+/// failures cannot fill the disk.
 fn remove_beyond(aside: &Path) {
     let Some(number) = aside.extension().and_then(|number| number.to_str()?.parse::<u32>().ok())
     else {
@@ -147,7 +149,8 @@ fn remove_beyond(aside: &Path) {
     }
 }
 
-/// What else is wrong with the file is for sled to say.
+/// Waits until the file is unlocked or the timeout expires. Other errors are left for sled to
+/// report.
 fn wait_until_unlocked(path: &Path) {
     let until = Instant::now() + UNLOCK_MAX;
     let Ok(mut file) = File::open(path) else { return };
@@ -172,8 +175,8 @@ fn open(dir: &Path) -> Result<Open, ImageError> {
     Ok(Open { db, file })
 }
 
-/// sled asserts on some damage instead of answering, and the image is not worth a panic.
-/// A store that panicked is set aside, so that nobody meets what it left half done.
+/// Runs a sled operation and converts a panic into an error, because sled panics on some kinds of
+/// corruption. The caller then moves the store aside, so its half-updated state is never used.
 fn guard<T>(run: impl FnOnce() -> sled::Result<T>) -> Result<T, ImageError> {
     std::panic::catch_unwind(AssertUnwindSafe(run))
         .map_err(|_| ImageError::Store("sled panicked".into()))?

@@ -1,5 +1,5 @@
-//! What is slow and need not be waited for: checkpoints of the image, snapshots,
-//! and removing log segments that a snapshot has made superfluous.
+//! The checkpointer, which does the slow storage work off the Raft thread: writing checkpoints and
+//! snapshots, and deleting log segments that a snapshot covers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use super::snapshot::{self, Header};
 use super::vfs::Vfs;
 use super::wal::{self, Position};
 
-/// One thing to do.
+/// A unit of work for the checkpointer.
 #[derive(Debug)]
 pub(crate) enum Job {
     Checkpoint {
         meta: Header,
         writes: Writes,
-        /// Of the other members.
+        /// This replica's records about its peers, which are saved with the checkpoint.
         remembered: Option<Remembered>,
     },
     Snapshot {
@@ -26,26 +26,26 @@ pub(crate) enum Job {
         state: Box<State>,
     },
     Remove(Vec<PathBuf>),
-    /// The log begins with this staged snapshot now.
+    /// Activates a staged snapshot, now that the log starts at its position.
     Adopt(Position),
 }
 
-/// What a checkpoint writes.
+/// The rows that a checkpoint writes.
 #[derive(Debug)]
 pub(crate) enum Writes {
-    /// What changed since the last checkpoint, which succeeded.
+    /// The rows that changed since the last successful checkpoint.
     Changes(Vec<Write>),
-    /// Everything, into an empty image.
+    /// The whole state, written into an empty image.
     All(Box<State>),
 }
 
-/// How it ended. Failures are logged here; what they mean is decided by the node.
+/// The result of a job. The checkpointer logs failures, and the node decides how to react.
 #[derive(Debug)]
 pub(crate) enum Kept {
     Checkpoint {
         done: bool,
     },
-    /// `covered`: the log is not needed up to there.
+    /// `covered` is the position up to which the log is no longer needed.
     Snapshot {
         made: Option<Header>,
         covered: Option<Position>,
@@ -53,7 +53,7 @@ pub(crate) enum Kept {
     Removed,
 }
 
-/// Owns the image and the snapshots.
+/// Owns the state image and the snapshot directory.
 #[derive(Debug)]
 pub(crate) struct Keeper {
     pub(crate) vfs: Arc<dyn Vfs>,
@@ -62,7 +62,7 @@ pub(crate) struct Keeper {
 }
 
 impl Keeper {
-    /// Does one job. Never fails: without image and snapshots the log still has it all.
+    /// Runs one job. Failures are not fatal, because the log still holds all data.
     pub(crate) fn run(&mut self, job: Job) -> Kept {
         match job {
             Job::Checkpoint { meta, writes, remembered } => {

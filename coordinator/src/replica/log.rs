@@ -1,5 +1,5 @@
-//! The log as Raft reads it: the write-ahead log, with what Raft may still ask
-//! for kept in memory.
+//! Raft's `Storage` implementation: the write-ahead log, with an in-memory copy of the entries that
+//! Raft may still request.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -11,30 +11,30 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use super::membership::Membership;
 use super::wal::{Position, Promise, Record, Recovered, Wal, WalError};
 
-/// The write-ahead log and its tail in memory.
+/// The write-ahead log and its in-memory tail.
 #[derive(Debug)]
 pub(crate) struct Log {
     wal: Wal,
-    /// What is in memory begins behind this.
+    /// The position just before the first entry in memory.
     base: Position,
     entries: VecDeque<Entry>,
-    /// Bytes of entries behind the newest snapshot, in memory or not.
+    /// Total size of the entries after the newest snapshot, whether or not they are in memory.
     bytes: u64,
     hard_state: HardState,
-    /// What of `hard_state` the write-ahead log has.
+    /// The part of `hard_state` that has been written to the write-ahead log.
     written: Promise,
     conf_state: ConfState,
-    /// The newest snapshot that was read back, which a follower could be given.
+    /// The newest verified snapshot, which can be sent to a follower.
     snapshot: Option<(Position, ConfState)>,
-    /// A member needs a snapshot that is not there.
+    /// Set when a follower needs a snapshot and no suitable snapshot exists.
     wanted: Cell<bool>,
-    /// Bytes of entries that stay in memory for members that lag.
+    /// How many bytes of compacted entries stay in memory for lagging followers.
     lagging_bytes_max: u64,
 }
 
 impl Log {
-    /// What was recovered. `applied` must be a position of the log. The newest snapshot is
-    /// of `snapshot`.
+    /// Builds the log from recovered records. `applied` must be a position in the log, and
+    /// `snapshot` is the index of the newest snapshot.
     pub(crate) fn new(
         wal: Wal,
         recovered: Recovered,
@@ -49,8 +49,8 @@ impl Log {
         let hard_state = HardState {
             term: promise.term,
             vote: promise.vote,
-            // A commit is written lazily, so it may be behind what was applied; and it may be
-            // of a write whose entries were torn off.
+            // The commit index is written lazily, so it may be behind the applied index. It may
+            // also be ahead of the log, if a torn write lost its entries.
             commit: promise.commit.clamp(applied.index, last),
             ..HardState::default()
         };
@@ -70,13 +70,15 @@ impl Log {
         log
     }
 
-    /// Appends entries, over what conflicts with them, and the promise; durable if `sync`.
-    /// With `restart` everything before is void: a snapshot of that position takes its
-    /// place, in the same write.
+    /// Appends `entries`, replacing any conflicting entries, and records `hard_state`. With `sync`,
+    /// the write is durable on return.
+    ///
+    /// With `restart`, the same write discards the whole existing log in favour of a snapshot at
+    /// that position.
     ///
     /// # Errors
     ///
-    /// [`WalError`], after which nothing may be acknowledged any more.
+    /// [`WalError`], after which the replica must not acknowledge anything.
     pub(crate) fn append(
         &mut self,
         restart: Option<(Position, ConfState)>,
@@ -94,7 +96,7 @@ impl Log {
             (self.base, self.conf_state) = (at, conf_state.clone());
             self.snapshot = Some((at, conf_state));
             self.hard_state.commit = self.hard_state.commit.max(at.index);
-            // The promise first: a log must not be of a later term than what was promised.
+            // Write the hard state first, because the log's term must never exceed the stored term.
             self.written = to_promise(&self.hard_state);
             records.push(Record::Promise(self.written));
             records.push(Record::Restart(at));
@@ -112,9 +114,9 @@ impl Log {
             self.entries.push_back(entry);
         }
         let promise = to_promise(&self.hard_state);
-        // Behind the entries: a commit must not be there without them. A commit on its
-        // own is worth no write, unless of a change of the members (`keep_commit`); it goes
-        // along with the next one.
+        // Write the hard state after the entries, so that a commit index never refers to missing
+        // entries. A change of only the commit index waits for the next write, except for
+        // membership changes (see `persist_commit`).
         let (term, vote) = (self.written.term, self.written.vote);
         if !records.is_empty() || (promise.term, promise.vote) != (term, vote) {
             if promise != self.written {
@@ -126,18 +128,19 @@ impl Log {
         Ok(())
     }
 
-    /// Notes how far the group has committed.
+    /// Updates the commit index in memory.
     pub(crate) fn set_commit(&mut self, commit: u64) {
         self.hard_state.commit = commit;
     }
 
-    /// Makes durable that what is at `index` was committed. A change of the members needs
-    /// it: who forgot that a joint membership was left would wait for a majority of members
-    /// of which some are gone for good.
+    /// Durably records that the entry at `index` is committed.
+    ///
+    /// Membership changes require this. A replica that forgot that it had left a joint
+    /// configuration would wait for a majority that includes permanently removed members.
     ///
     /// # Errors
     ///
-    /// [`WalError`], after which nothing may be acknowledged any more.
+    /// [`WalError`], after which the replica must not acknowledge anything.
     pub(crate) fn keep_commit(&mut self, index: u64) -> Result<(), WalError> {
         if self.written.commit >= index {
             return Ok(());
@@ -147,17 +150,18 @@ impl Log {
         self.wal.append(&[Record::Promise(self.written)], true)
     }
 
-    /// Whether the log's last write still looks like a torn tail if it is damaged.
+    /// Whether the last write is unsealed, so that corruption in it would be mistaken for a torn
+    /// write.
     pub(crate) const fn wants_seal(&self) -> bool {
         self.wal.wants_seal()
     }
 
-    /// Seals the last write, with how far the group has committed; for when there is nothing
-    /// else to do.
+    /// Seals the last write and records the current commit index. Call this when the replica is
+    /// idle.
     ///
     /// # Errors
     ///
-    /// [`WalError`], after which nothing may be acknowledged any more.
+    /// [`WalError`], after which the replica must not acknowledge anything.
     pub(crate) fn seal(&mut self) -> Result<(), WalError> {
         let promise = to_promise(&self.hard_state);
         if self.wal.wants_seal() {
@@ -169,8 +173,8 @@ impl Log {
         self.wal.seal()
     }
 
-    /// A snapshot of `position` was made. In memory the entries are kept that others may
-    /// still need, unless there are no others.
+    /// Records a new snapshot at `position`, and drops covered entries from memory. Unless the
+    /// replica is `alone`, recent entries are kept for lagging followers.
     pub(crate) fn compact(&mut self, position: Position, conf_state: ConfState, alone: bool) {
         let behind = |entry: &&Entry| entry.index > position.index;
         self.bytes = self.entries.iter().filter(behind).map(bytes_of).sum();
@@ -179,20 +183,22 @@ impl Log {
         self.wanted.set(false);
     }
 
-    /// The snapshot of this index, if that is the newest, is none: another has to be made.
+    /// Marks the snapshot at `index` as corrupt. If it is the newest snapshot, a new one is
+    /// requested.
     pub(crate) fn forget_snapshot(&mut self, index: u64) {
         if self.snapshot.take_if(|(at, _)| at.index == index).is_some() {
             self.wanted.set(true);
         }
     }
 
-    /// Keeps so few entries for members that lag that a small log makes them need snapshots.
+    /// Sets how many bytes of entries are kept for lagging followers. Tests lower this to force
+    /// snapshot transfers.
     #[cfg(feature = "testkit")]
     pub(crate) const fn keep_for_lagging(&mut self, bytes: u64) {
         self.lagging_bytes_max = bytes;
     }
 
-    /// Forgets entries in memory up to `index`, but for the last `keep` bytes of them.
+    /// Drops entries up to `index` from memory, except for the last `keep` bytes of them.
     fn forget(&mut self, index: u64, keep: u64) {
         let before = self.entries.iter().take_while(|entry| entry.index <= index);
         let mut excess = before.map(size_of).sum::<u64>().saturating_sub(keep);
@@ -205,13 +211,14 @@ impl Log {
         }
     }
 
-    /// Whether a member waits for a snapshot that nobody has made. Asked once: Raft says
-    /// so again.
+    /// Whether a follower is waiting for a snapshot that does not exist yet. This clears the flag,
+    /// which Raft's next request sets again.
     pub(crate) fn take_wanted(&self) -> bool {
         self.wanted.take()
     }
 
-    /// The segment files that hold nothing behind `index`; they count as gone.
+    /// Detaches the segment files that hold no entry after `index`, and returns their paths for
+    /// deletion.
     pub(crate) fn cut(&mut self, index: u64) -> Vec<PathBuf> {
         self.wal.cut(index)
     }
@@ -224,7 +231,7 @@ impl Log {
         &self.conf_state
     }
 
-    /// Bytes of entries that no snapshot holds.
+    /// Returns the total size of the entries that no snapshot covers.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -243,7 +250,7 @@ impl Log {
         }
     }
 
-    /// The position with this index, if it is in memory.
+    /// Returns the position of the entry at `index`, if the entry is in memory.
     fn position(&self, index: u64) -> Option<Position> {
         if index == self.base.index {
             return Some(self.base);
@@ -305,11 +312,12 @@ impl Storage for Log {
         Ok(self.last().index)
     }
 
-    /// Metadata only: the bytes travel on their own call.
+    /// Returns only the snapshot's metadata. Its data is sent in a separate call.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // Behind the base it would be of no use: what follows it is not in memory any more.
+        // A snapshot older than `base` is useless, because the entries that follow it are no longer
+        // in memory.
         let least = request_index.max(self.base.index);
-        // One that does not know whom it is for is refused there.
+        // A follower rejects a snapshot whose membership does not include that follower.
         let usable = self.snapshot.as_ref().filter(|(position, conf_state)| {
             position.index >= least && Membership::from(conf_state).contains(to)
         });
@@ -326,11 +334,11 @@ impl Storage for Log {
     }
 }
 
-/// What an entry takes in a message besides its data and context, bytes; generous.
+/// A generous estimate of an entry's encoded size, excluding its data and context.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
-/// Bytes of entries that are kept in memory although a snapshot holds them, for members
-/// that lag. One that is further behind gets the snapshot.
+/// How many bytes of entries stay in memory after a snapshot covers them. A follower that lags
+/// further receives the snapshot.
 const LAGGING_BYTES_MAX: u64 = 8 << 20;
 
 fn size_of(entry: &Entry) -> u64 {

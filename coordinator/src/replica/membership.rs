@@ -1,11 +1,12 @@
-//! Who is in the group, as it is kept in the image and in snapshots.
+//! The cluster's Raft membership, in the form stored in the state image and in snapshots.
 
 use std::collections::BTreeSet;
 
 use raft::eraftpb::ConfState;
 use steading_model::codec::record;
 
-/// Raft's configuration in our own encoding: what is on disk must not depend on a library's.
+/// Raft's `ConfState` in Steading's own encoding, so that the on-disk format does not depend on the
+/// Raft library.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     pub voters: Vec<u64>,
@@ -18,39 +19,39 @@ pub struct Membership {
 record! { Membership { voters, learners, voters_outgoing, learners_next, auto_leave } }
 
 impl Membership {
-    /// A group of one.
+    /// Returns the membership of a single-replica cluster.
     pub fn single(replica: u64) -> Self {
         Self { voters: vec![replica], ..Self::default() }
     }
 
-    /// Whether `replica` decides alone; others may listen.
+    /// Whether `replica` is the only voter. The cluster may also have learners.
     pub fn is_single(&self, replica: u64) -> bool {
         self.voters == [replica] && self.voters_outgoing.is_empty()
     }
 
-    /// Whether nobody is there but `replica`, which decides.
+    /// Whether `replica` is the only voter and the cluster has no learners.
     pub fn is_alone(&self, replica: u64) -> bool {
         self.is_single(replica) && self.learners.is_empty() && self.learners_next.is_empty()
     }
 
-    /// Everybody, each once.
+    /// Returns every member's ID once.
     pub fn all(&self) -> impl Iterator<Item = u64> {
         let lists = [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next];
         let all: BTreeSet<u64> = lists.into_iter().flatten().copied().collect();
         all.into_iter()
     }
 
-    /// Whether `replica` is a member, of whatever kind.
+    /// Whether `replica` is a voter or a learner.
     pub fn contains(&self, replica: u64) -> bool {
         self.all().any(|member| member == replica)
     }
 
-    /// Whether `replica` has a vote in the newer configuration.
+    /// Whether `replica` is a voter in the new configuration.
     pub fn votes(&self, replica: u64) -> bool {
         self.voters.contains(&replica)
     }
 
-    /// Whether two configurations have to agree, until the newer one is entered.
+    /// Whether this is a joint configuration, in which both the old and the new voters must agree.
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }

@@ -1,9 +1,10 @@
-//! The replica: makes proposals durable and applies them, in one order for all.
+//! A Raft replica: makes proposals durable and applies them in the same order on every coordinator.
 //!
-//! [`Replica`] is the handle; behind it one thread owns Raft, the log and the state
-//! (`thread`, `node`), another the image and the snapshots (`keeper`). What is
-//! acknowledged is in the log of record (`wal`) and synced; everything else on the
-//! disk can be made again from it.
+//! [`Replica`] is the handle. One thread owns Raft, the log and the state (see `event_loop` and
+//! `node`). A second thread, the checkpointer, writes the state image and the snapshots.
+//!
+//! Every acknowledged proposal is synced to the write-ahead log first. The log and its snapshots
+//! are the source of truth, and the state image can always be rebuilt from them.
 
 mod clock;
 mod found;
@@ -68,34 +69,39 @@ pub(crate) use wal::Position;
 use image_sled::SledStore;
 use thread::{GroupView, Input, Thread};
 
-/// Proposals and reads that wait for the thread; more are refused with [`ProposeError::Busy`].
+/// Maximum number of inputs queued for the replica thread. Further requests fail with
+/// [`ProposeError::Busy`].
 const QUEUE_MAX: usize = 4096;
 
-/// Notices that wait for their consumer; what does not fit becomes one [`Notice::Resync`].
+/// Maximum number of queued notices. Notices that do not fit are replaced by one
+/// [`Notice::Resync`].
 const NOTICES_MAX: usize = 256;
 
-/// Where a replica lives, and how it keeps its files.
+/// Configures a replica's directory and storage.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The replica's own directory. Made where it is missing.
+    /// The replica's directory, which is created if missing.
     pub dir: PathBuf,
-    /// Size of a segment of the log, bytes.
+    /// Size of one log segment.
     pub segment_bytes: u64,
     pub cadence: Cadence,
-    /// Who an empty directory becomes in a group that admitted it; a group of its own
-    /// where nobody is named.
+    /// The identity that a cluster assigned to this new replica. With `None`, an empty directory
+    /// creates a new cluster.
     pub join: Option<Joined>,
-    /// The newest feature level that its version knows.
+    /// The highest feature level that this binary supports.
     pub feature_level: u32,
-    /// Others may join it, or have: they are asked at each start what it had.
+    /// Whether the replica may have peers. If so, it checks with them at every start that its disk
+    /// has lost no acknowledged data.
     pub recalls: bool,
-    /// Else a snapshot stands in for the first checkpoint of a start, and there are no others. Not with `recalls`:
-    /// what is known of the others is written with checkpoints.
+    /// Whether to maintain a state image. If false, one snapshot replaces the first checkpoint
+    /// after a start, and no further checkpoints are written.
+    ///
+    /// Must be true if `recalls` is, because the records about peers are saved with checkpoints.
     pub keeps_image: bool,
 }
 
 impl Options {
-    /// For a coordinator of its own.
+    /// Returns the options for a standalone coordinator.
     pub const fn server(dir: PathBuf) -> Self {
         let cadence =
             Cadence { checkpoint_entries: 10_000, checkpoint_ms: 30_000, snapshot_bytes: 64 << 20 };
@@ -110,8 +116,11 @@ impl Options {
         }
     }
 
-    /// For one that lives in another program and starts often. Each start reads the log back to the
-    /// older snapshot, and applies it from the newer one on: both are kept short. To open sled would take longer than that.
+    /// Returns the options for a replica that is embedded in another program and starts often.
+    ///
+    /// Startup reads the log from the older snapshot and applies it from the newer one, so frequent
+    /// snapshots keep startup short. No state image is kept, because opening sled would take
+    /// longer.
     pub fn embedded(dir: PathBuf) -> Self {
         Self {
             segment_bytes: 4 << 20,
@@ -127,46 +136,47 @@ impl Options {
     }
 }
 
-/// Batches of messages that wait for their sender; what does not fit is dropped, since
-/// Raft says again what matters.
+/// Maximum number of queued batches of outgoing messages. Excess batches are dropped, and Raft
+/// resends what matters.
 const OUTBOUND_MAX: usize = 1024;
 
-/// What the leader should do, or look for. A hint: whoever misses some asks
+/// A hint about work for the leader. A consumer that misses notices recovers with
 /// `State::outstanding`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Effects of accepted proposals, in their order. The view already holds them.
+    /// The effects of applied proposals, in order. The published state already includes these
+    /// proposals.
     Effects(Vec<Effect>),
-    /// Some were dropped, or this replica has just become the leader: begin with
+    /// Notices were dropped, or this replica has just become the leader. Start again from
     /// `view().outstanding()`.
     Resync,
 }
 
-/// Why a proposal or a read has no answer.
+/// The reason why a proposal or read barrier failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// Not accepted here, and nothing happened.
+    /// The request had no effect.
     #[error("this coordinator is not the leader")]
     NotLeader,
-    /// Nothing happened; worth another try.
+    /// The request had no effect and can be retried.
     #[error("the coordinator has too many pending changes")]
     Busy,
     #[error("the change is too large: {0} bytes, the limit is {PROPOSAL_BYTES_MAX}")]
     TooLarge(usize),
-    /// Nothing happened.
+    /// The request had no effect.
     #[error("the coordinator has stopped")]
     Stopped,
-    /// A change of the members that cannot be. Nothing happened.
+    /// The membership change is invalid and had no effect.
     #[error("invalid cluster membership change: {0}")]
     Membership(String),
-    /// It may have been accepted or not: try again with the same request id.
+    /// The proposal may or may not have been committed. Retry with the same request ID.
     #[error("the coordinator stopped or lost leadership before the outcome was known")]
     Unknown,
 }
 
-/// A handle to the replica; clones are the same.
+/// A cloneable handle to the replica.
 #[derive(Clone, Debug)]
 pub struct Replica {
     input: SyncSender<Input>,
@@ -177,46 +187,47 @@ pub struct Replica {
     standing: watch::Receiver<Standing>,
     membership: watch::Receiver<Arc<Membership>>,
     names: Arc<Names>,
-    /// Read by those whose work is lost if another one leads before they have proposed it.
+    /// Read-locked by tasks whose work would be lost if leadership moved before they propose it.
     needed: Arc<RwLock<()>>,
 }
 
-/// Who the replica is, and where its snapshots are.
+/// The replica's IDs and snapshot directory.
 #[derive(Debug)]
 struct Names {
     joined: Joined,
     snapshots: PathBuf,
 }
 
-/// A replica that was started.
+/// A running replica with its thread and output channels.
 #[derive(Debug)]
 pub struct Started {
     pub replica: Replica,
     pub thread: ReplicaThread,
-    /// They end when the replica has stopped.
+    /// The channel closes when the replica stops.
     pub notices: mpsc::Receiver<Notice>,
-    /// Messages to other members, a batch a round. A group of one has none.
+    /// Raft messages for other replicas, one batch per round of the event loop. A single replica
+    /// sends none.
     pub outbound: mpsc::Receiver<Vec<raft::eraftpb::Message>>,
 }
 
-/// The replica's thread.
+/// A join handle for the replica's thread.
 #[derive(Debug)]
 pub struct ReplicaThread(JoinHandle<Result<(), ReplicaError>>);
 
 impl ReplicaThread {
-    /// Waits until the thread has ended and its files are closed. Blocks: not on a
-    /// runtime's thread.
+    /// Waits until the thread has ended and its files are closed. Blocks, so do not call this on an
+    /// async runtime thread.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError`]: why it ended, if not by [`Replica::stop`].
+    /// The [`ReplicaError`] that ended the thread, unless [`Replica::stop`] ended it.
     pub fn join(self) -> Result<(), ReplicaError> {
         self.0.join().unwrap_or(Err(ReplicaError::Panicked))
     }
 }
 
 impl Replica {
-    /// Opens the directory (or makes it), replays the log and starts the thread.
+    /// Opens or creates the directory, replays the log and starts the replica's threads.
     ///
     /// # Errors
     ///
@@ -244,14 +255,15 @@ impl Replica {
         node.set_known_level(options.feature_level)?;
         node.set_keeps_image(options.keeps_image);
         if !options.keeps_image {
-            // That of an earlier version, once it is known that a start does without it.
+            // Remove an image left by an earlier version, now that startup has succeeded without
+            // it.
             steading_base::if_there(std::fs::remove_dir_all(&image))
                 .map_err(open::io_error(&image))?;
         }
         let names = Names { joined: identity.names(), snapshots: keeper.snapshots.clone() };
 
         let (input, inputs) = sync_channel(QUEUE_MAX);
-        // One job at a time, so this never makes the replica wait.
+        // Only one checkpointer job is outstanding at a time, so sending never blocks the replica.
         let (jobs, job_queue) = sync_channel(1);
         let done = input.clone();
         let keeper_thread =
@@ -301,8 +313,7 @@ impl Replica {
         Ok(Started { replica, thread, notices: consumer, outbound: outbox })
     }
 
-    /// Makes the proposal durable and applies it. The answer comes when the state that
-    /// [`Replica::view`] shows holds it.
+    /// Commits and applies a proposal. When this returns, [`Replica::view`] includes the proposal.
     ///
     /// # Errors
     ///
@@ -321,18 +332,19 @@ impl Replica {
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// The newest published version of the state.
+    /// Returns the latest published state.
     pub fn view(&self) -> Arc<State> {
         self.view.load_full()
     }
 
-    /// The version of the published state, whenever it changes.
+    /// Returns a watch on the version of the published state.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.clone()
     }
 
-    /// Returns once [`Replica::view`] holds everything that was acknowledged before the
-    /// call. Only the leader can: it proves that this replica led after the call began.
+    /// Waits until [`Replica::view`] includes everything that was acknowledged before the call.
+    /// This succeeds only on the leader, and proves that this replica was the leader after the call
+    /// began.
     ///
     /// # Errors
     ///
@@ -341,7 +353,7 @@ impl Replica {
         self.read(true).await
     }
 
-    /// The state behind a [`Replica::read_barrier`].
+    /// Returns the state after a [`Replica::read_barrier`].
     ///
     /// # Errors
     ///
@@ -351,13 +363,13 @@ impl Replica {
         Ok(self.view())
     }
 
-    /// Returns once [`Replica::view`] holds everything that was acknowledged before the
-    /// call, whichever replica acknowledged it. Any replica can, for it asks the leader; so
-    /// it proves nothing of who leads. Ends within two seconds.
+    /// Waits until [`Replica::view`] includes everything that any replica acknowledged before the
+    /// call. This also works on a follower, which queries the leader, so it proves nothing about
+    /// leadership. Returns within two seconds.
     ///
     /// # Errors
     ///
-    /// [`ProposeError`]; [`ProposeError::NotLeader`] also if no leader answers in time.
+    /// [`ProposeError`], including [`ProposeError::NotLeader`] if no leader responds in time.
     pub async fn read_barrier_anywhere(&self) -> Result<(), ProposeError> {
         self.read(false).await
     }
@@ -368,11 +380,11 @@ impl Replica {
         answer.await.unwrap_or(Err(ProposeError::Stopped))
     }
 
-    /// Asks the replica to stop; [`ReplicaThread::join`] waits for it. A leader hands over
-    /// first, so its messages must be sent until the thread has ended.
+    /// Requests shutdown; [`ReplicaThread::join`] waits for it. A leader first transfers
+    /// leadership, so keep sending its outbound messages until the thread has ended.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Release);
-        // A full queue wakes it as well.
+        // If the queue is full, the thread wakes up anyway.
         let _ = self.input.try_send(Input::Wake);
     }
 

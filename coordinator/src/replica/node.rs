@@ -1,9 +1,12 @@
-//! One member of the group, without threads and clocks: Raft, the log and the
-//! state, driven by whoever owns it (the replica's thread, or a simulation).
+//! The core of a replica: Raft, the log and the state, without threads or clocks. The replica's
+//! event loop or a simulation drives it.
 //!
-//! The order in [`Node::process`] is the one that Raft's promises rest on: what the
-//! leader sends may go out first; then entries and promises are written and
-//! synced; only then go answers to other members, and only then is anything applied.
+//! Raft's safety depends on the order of steps in [`Node::process`]:
+//!
+//! 1. A leader's messages may be sent immediately.
+//! 2. Entries and the hard state are written and synced.
+//! 3. Responses to other replicas are sent.
+//! 4. Committed entries are applied.
 
 mod bars;
 mod compare;
@@ -38,23 +41,23 @@ use keeping::Keeping;
 use patience::Patience;
 pub(crate) use returning::{Memory, is_last_word};
 
-/// Milliseconds of one of Raft's ticks.
+/// Duration of one Raft tick.
 pub(crate) const TICK_MS: u64 = 25;
 
-/// Ticks without a word from the leader after which an election may begin; at most
-/// twice as many. They are longer where elections keep failing: see `patience`.
+/// Minimum election timeout. The randomized timeout is at most twice as long. The `election_timing`
+/// module stretches it when elections keep failing.
 pub(crate) const ELECTION_TICKS: usize = 10;
 
-/// Ticks between two signs of life of a leader.
+/// Interval between a leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
 
-/// Version of the encoding of an entry's data.
+/// Version of the encoding of a log entry's batch of proposals.
 const WAVE_FORMAT: u64 = 1;
 
-/// Answers a proposal.
+/// Delivers the outcome of a proposal to its caller.
 pub(crate) type Waiter = oneshot::Sender<Result<Vec<Effect>, ProposeError>>;
 
-/// Why a replica stops. None of it can be survived: what is on the disk is all that is certain.
+/// A fatal error. The replica must stop, because only its on-disk data can still be trusted.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     #[error("the replica is stopping after a Raft log error (acknowledged writes are safe)")]
@@ -72,7 +75,7 @@ pub enum ReplicaError {
     },
     #[error("the replica thread panicked")]
     Panicked,
-    /// Without them the log would grow until the disk is full.
+    /// Without snapshots, the log would grow until the disk is full.
     #[error(
         "the thread that writes the state image and snapshots panicked: restart the coordinator"
     )]
@@ -107,31 +110,33 @@ pub enum ReplicaError {
     NotReceived { index: u64 },
 }
 
-/// What came of a round.
+/// The results of one processing round.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Of the accepted proposals, in order. Only a leader's count.
+    /// The effects of accepted proposals, in order. Only a leader collects effects.
     pub(crate) effects: Vec<Effect>,
     pub(crate) answers: Vec<(Waiter, Result<Vec<Effect>, ProposeError>)>,
     pub(crate) reads: Vec<(Reader_, Result<(), ProposeError>)>,
     pub(crate) changes: Vec<(Ended, Result<(), ProposeError>)>,
-    /// Leads from now on, with everything before applied.
+    /// True if this replica has just become the leader and has applied all earlier entries.
     pub(crate) leads: bool,
-    /// Whether anything was applied.
+    /// True if any entry was applied.
     pub(crate) applied: bool,
-    /// The members changed.
+    /// True if the membership changed.
     pub(crate) members: bool,
-    /// For other members.
+    /// Raft messages to send to other replicas.
     pub(crate) messages: Vec<Message>,
-    /// Where a leader's messages go while it writes. Its followers write at the same time.
+    /// A channel for sending a leader's messages before its own write, so that the followers write
+    /// in parallel.
     pub(crate) early: Option<mpsc::Sender<Vec<Message>>>,
-    /// Every wave that was applied, for whoever checks what came of it.
+    /// Every applied batch of proposals, for the simulator's checks.
     #[cfg(feature = "testkit")]
     pub(crate) waves: Vec<(u64, Timestamp, Vec<Proposal>)>,
 }
 
 impl Output {
-    /// What is not taken goes with the others, once all is written.
+    /// Sends messages on the `early` channel. If that is unavailable or full, they are sent with
+    /// the other messages after the write.
     fn send_early(&mut self, messages: Vec<Message>) {
         if messages.is_empty() {
             return;
@@ -147,35 +152,35 @@ impl Output {
     }
 }
 
-/// A member.
+/// One member of the Raft cluster, with its log and state.
 pub(crate) struct Node {
     raw: RawNode<Log>,
     state: State,
     applied: Position,
-    /// The last time that was stamped: time in the log never goes back.
+    /// The latest entry timestamp. Timestamps in the log never decrease.
     now: Timestamp,
-    /// By index: the term under which it was proposed, and who waits.
+    /// The callers waiting for each log index, with the term in which the entry was proposed.
     waiters: BTreeMap<u64, (u64, Vec<Waiter>)>,
     reads: Reads,
-    /// Ticks so far.
+    /// Number of ticks since startup.
     ticks: u64,
-    /// By member: the tick at which it was last heard.
+    /// For each member, the tick at which its last message arrived.
     heard: BTreeMap<u64, u64>,
-    /// The term that it leads, with everything before it applied; 0 for none.
+    /// The term in which this replica is the leader and has applied all earlier entries, or 0.
     leads: u64,
-    /// Who waits for a change of the members, by index and term.
+    /// The caller waiting for each membership change, by log index, with the term of the proposal.
     changes: BTreeMap<u64, (u64, Ended)>,
-    /// Index of the last such change that this process has applied.
+    /// Log index of the last membership change that this process applied.
     changed_at: u64,
-    /// A snapshot that was received, for the message that comes with it.
+    /// A received snapshot, held while Raft processes its message.
     staged: Option<Staged>,
     bars: Bars,
     patience: Patience,
-    /// The newest feature level that this version knows.
+    /// The highest feature level that this binary supports.
     known: u32,
-    /// As in [`Header`], of what is applied.
+    /// The value of `hashed_by` (see [`Header`]) for the applied state.
     hashed_by: u32,
-    /// Why it cannot go on, found between two rounds.
+    /// A fatal error that was detected between rounds. The next round returns it.
     failed: Option<ReplicaError>,
     chains: Chains,
     keeping: Keeping,
@@ -189,9 +194,11 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// Goes on from `state`, which is what the log makes up to where `meta` says. A single
-    /// voter leads when this returns and [`Node::process`] was called, unless its directory
-    /// was put back. `start` names this start.
+    /// Creates a node from `state`, which reflects the log up to the position in `meta`. `start` is
+    /// a random number that identifies this process.
+    ///
+    /// A sole voter is the leader after the first [`Node::process`], unless its directory was
+    /// restored from a copy.
     ///
     /// # Errors
     ///
@@ -232,7 +239,7 @@ impl Node {
             keeping: Keeping::new(cadence, image_is_current),
             memory,
         };
-        // Who was alone when the image was written may have others since.
+        // The image may show a single voter although later committed entries added members.
         let single = single && node.knows_members();
         if !node.memory.begin(start, single) && single {
             node.raw.campaign()?;
@@ -244,17 +251,17 @@ impl Node {
         &self.state
     }
 
-    /// Makes it a replica of the version that knows this feature level, and none that is later.
+    /// Sets the highest feature level that this replica supports.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError::Level`] if the group is further already.
+    /// [`ReplicaError::Level`] if the cluster is already at a higher level.
     pub(crate) fn set_known_level(&mut self, known: u32) -> Result<(), ReplicaError> {
         self.known = known;
         self.check_known(self.state.feature_level())
     }
 
-    /// Packs a wave of encoded proposals into one entry. `clock` is the leader's.
+    /// Proposes a batch of encoded proposals as one log entry. `clock` is the leader's wall clock.
     pub(crate) fn propose(
         &mut self,
         clock: Timestamp,
@@ -264,7 +271,8 @@ impl Node {
         let refuse = |wave: Vec<(Vec<u8>, Waiter)>, output: &mut Output, error: ProposeError| {
             output.answers.extend(wave.into_iter().map(|(_, waiter)| (waiter, Err(error.clone()))));
         };
-        // Raft would forward it to the leader, and nobody would wait for its end.
+        // On a follower, Raft would forward the entry to the leader, and its outcome could not be
+        // tracked.
         if self.raw.raft.state != StateRole::Leader {
             return refuse(wave, output, ProposeError::NotLeader);
         }
@@ -277,26 +285,27 @@ impl Node {
                 let waiters = wave.into_iter().map(|(_, waiter)| waiter).collect();
                 self.waiters.insert(index, (self.raw.raft.term, waiters));
             }
-            // Too much is under way, or leadership is being handed over.
+            // Too many entries are uncommitted, or a leadership transfer is in progress.
             Err(_) => refuse(wave, output, ProposeError::Busy),
         }
     }
 
-    /// Asks the group whether this is still the leader, once for all of `reads`.
+    /// Queues read barriers that require this replica to be the leader. They share one ReadIndex
+    /// request.
     pub(crate) fn read(&mut self, reads: Vec<Reader_>) {
         self.reads.add(reads, true, self.ticks);
     }
 
-    /// Asks the leader, whoever that is, how far the group is, once for all of `reads`.
+    /// Queues read barriers that any leader may confirm. They share one ReadIndex request.
     pub(crate) fn read_anywhere(&mut self, reads: Vec<Reader_>) {
         self.reads.add(reads, false, self.ticks);
     }
 
-    /// Does everything that Raft has ready.
+    /// Processes all of Raft's pending work.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError`]: the replica must stop, and answer nobody.
+    /// [`ReplicaError`]. The replica must then stop without responding to any caller.
     pub(crate) fn process(&mut self, output: &mut Output) -> Result<(), ReplicaError> {
         if let Some(error) = self.failed.take() {
             self.condemn(&error, output);
@@ -345,7 +354,7 @@ impl Node {
             return;
         }
         self.leads = 0;
-        // They may be committed by the next leader, or not.
+        // The next leader may or may not commit the pending entries.
         for (_, (_, waiters)) in std::mem::take(&mut self.waiters) {
             let unknown = |waiter| (waiter, Err(ProposeError::Unknown));
             output.answers.extend(waiters.into_iter().map(unknown));
@@ -362,7 +371,8 @@ impl Node {
                 EntryType::EntryNormal if entry.data.is_empty() => {
                     self.change_ended(index, term, false, output);
                     let leader = self.raw.raft.state == StateRole::Leader;
-                    // The first entry of a leader: all before it is applied now.
+                    // A leader's first entry is empty. Once it is applied, so are all earlier
+                    // entries.
                     if leader && term == self.raw.raft.term && term != self.leads {
                         self.leads = term;
                         output.leads = true;
@@ -391,14 +401,15 @@ impl Node {
         let mut outcomes: Vec<Result<Vec<Effect>, Rejection>> = Vec::new();
         for proposal in proposals {
             self.compare(&proposal)?;
-            // One that is refused, for this replica went back meanwhile, is no reason to stop.
+            // Do not stop for a level that `apply` will reject because a replica has been
+            // downgraded in the meantime.
             if let Proposal::SetFeatureLevel { level } = proposal
                 && self.state.feature_level_known().is_none_or(|known| known >= level)
             {
                 self.check_known(level)?;
             }
             let outcome = self.hash(|state| state.apply(now, proposal));
-            // Those of earlier entries are derived again for a new leader.
+            // A new leader derives the effects of earlier entries from the state.
             if self.leads != 0
                 && let Ok(effects) = &outcome
             {
@@ -411,14 +422,15 @@ impl Node {
             let outcomes = outcomes.into_iter().map(|it| it.map_err(ProposeError::Rejected));
             output.answers.extend(waiters.into_iter().zip(outcomes));
         } else {
-            // Another leader's entry took this index, so this one's is gone for good.
+            // Another leader's entry took this index, so the proposed entry will never be
+            // committed.
             let gone = |waiter| (waiter, Err(ProposeError::NotLeader));
             output.answers.extend(waiters.into_iter().map(gone));
         }
         Ok(())
     }
 
-    /// Lets something be applied, and keeps note of whose hashes the chain is made of.
+    /// Runs `apply` on the state, and tracks which version computed the state's hash chain.
     fn hash<T>(&mut self, apply: impl FnOnce(&mut State) -> T) -> T {
         let (is_empty, from) = (self.state.chain() == [0; 32], self.state.chain_from());
         let applied = apply(&mut self.state);
@@ -430,7 +442,8 @@ impl Node {
         applied
     }
 
-    /// What is refused from a later level on would have to be understood.
+    /// Fails if `level` is higher than this binary supports, because the replica could not
+    /// interpret later entries.
     fn check_known(&self, level: u32) -> Result<(), ReplicaError> {
         let known = self.known;
         if level > known { Err(ReplicaError::Level { level, known }) } else { Ok(()) }
@@ -439,7 +452,8 @@ impl Node {
     fn ask_reads(&mut self, output: &mut Output) {
         let refused = |reader| (reader, Err(ProposeError::NotLeader));
         let somebody_answers = if self.raw.raft.state == StateRole::Leader {
-            // Raft drops what is asked earlier, without a word.
+            // Raft silently drops ReadIndex requests until the leader has committed an entry in its
+            // term.
             self.raw.raft.commit_to_current_term()
         } else {
             output.reads.extend(self.reads.take_lead().into_iter().map(refused));
@@ -465,7 +479,7 @@ impl Node {
     }
 }
 
-/// The data of an entry: what [`decode_wave`] reads.
+/// Encodes a timestamp and a batch of proposals as the data of a log entry.
 pub(super) fn encode_wave<'a>(
     now: Timestamp,
     proposals: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -478,7 +492,7 @@ pub(super) fn encode_wave<'a>(
     data
 }
 
-/// `known`: the newest feature level of which proposals are understood.
+/// Decodes the data of a log entry. A proposal above the feature level `known` is an error.
 pub(super) fn decode_wave(
     data: &[u8],
     known: u32,

@@ -1,5 +1,6 @@
-//! Starting a replica from its directory, in the order that loses nothing:
-//! the log first, then the image or a snapshot that the log reaches, then Raft.
+//! Starts a replica from its directory. The log is opened first, then the state image or a snapshot
+//! that connects to the log, and finally Raft. This order ensures that no acknowledged entry is
+//! lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,15 +18,15 @@ use super::snapshot::{self, Header, SnapshotError};
 use super::vfs::Vfs;
 use super::wal::{Position, Promise, Record, Recovered, Wal, WalError, WalOptions};
 
-/// Where a new group's log begins: behind a snapshot that nobody ever took. So a
-/// new member never replays from nothing, and always learns who is in the group.
+/// The position at which a new cluster's log starts, as if after a snapshot. A new member therefore
+/// always begins with a snapshot, which includes the membership.
 const GENESIS: Position = Position { index: 1, term: 1 };
 
-/// Where the log of a member begins that has heard of nothing. What it hears first is a
-/// snapshot, for the leader's log begins at [`GENESIS`] or behind it.
+/// The position at which a joining member's empty log starts. The leader's log starts at
+/// [`GENESIS`] or later, so the member first receives a snapshot.
 const NOTHING: Position = Position { index: 0, term: 0 };
 
-/// Why a replica does not start. It has changed nothing that it refuses to use.
+/// The reason why a replica cannot start. Data that startup rejects is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -82,23 +83,24 @@ pub enum StartError {
     Random,
 }
 
-/// What [`open`] needs to know.
+/// The parameters of [`open`].
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) dir: PathBuf,
     pub(crate) segment_bytes: u64,
     pub(crate) frame_bytes: usize,
-    /// Whether log segments are made ahead in a thread.
+    /// Whether a background thread preallocates log segments.
     pub(crate) background: bool,
     pub(crate) cadence: Cadence,
-    /// Whose the directory becomes if it is empty; a group of its own if nobody's.
+    /// The identity to give an empty directory. With `None`, an empty directory creates a new
+    /// cluster.
     pub(crate) join: Option<Joined>,
-    /// Whether there may be others, now or earlier, who know what it had.
+    /// Whether the replica may have, or have had, peers with which to run the startup check.
     pub(crate) recalls: bool,
 }
 
-/// A replica that goes on from what its directory holds.
+/// The parts of a replica that was loaded from its directory.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) node: Node,
@@ -106,8 +108,8 @@ pub(crate) struct Opened {
     pub(crate) identity: Identity,
 }
 
-/// Opens what is in the directory, or makes a group of one, or a member that knows
-/// nothing yet of its group.
+/// Opens the replica in the directory. An empty directory becomes a new single-replica cluster, or
+/// a joining member with an empty log.
 ///
 /// # Errors
 ///
@@ -151,7 +153,8 @@ pub(crate) fn open(
     Ok(Opened { node, keeper: Keeper { vfs: Arc::clone(vfs), snapshots, image }, identity })
 }
 
-/// What it knows of the others, written anew: a copy of this directory is older from now on.
+/// Loads the records about peers and rewrites their file, so that any earlier copy of the directory
+/// becomes detectable.
 fn remember(recall: Recall) -> Memory {
     let (others, copied) = recall.load();
     if copied {
@@ -167,7 +170,7 @@ fn remember(recall: Recall) -> Memory {
     Memory::new(recall, others, copied)
 }
 
-/// The log, made where there is none.
+/// Opens the log, creating it if necessary.
 pub(super) fn open_log(
     place: &Place,
     random: impl FnOnce() -> Result<[u8; 32], StartError>,
@@ -196,20 +199,21 @@ pub(super) fn open_log(
     clear_unfinished(place)?;
     let promise = Promise { term: base.term, vote: 0, commit: base.index };
     let wal = Wal::create(Arc::clone(vfs), options(&identity), base, promise)?;
-    // From here on there is something to lose.
+    // Writing the identity completes the replica's creation. From here on, the directory may hold
+    // acknowledged data.
     identity.store(&**vfs, &place.dir)?;
     let recovered = Recovered { base, entries: Vec::new(), promise, torn: false };
     Ok((identity, wal, recovered))
 }
 
-/// Removes what a first start left that was cut off before its `node.json`.
+/// Removes the files of a first start that was interrupted before it wrote `node.json`.
 fn clear_unfinished(place: &Place) -> Result<(), StartError> {
     let (vfs, wal) = (&place.vfs, place.dir.join("wal"));
     vfs.create_dir(&wal).map_err(io_error(&wal))?;
     let names = vfs.list(&wal).map_err(io_error(&wal))?;
     let snapshots = vfs.list(&place.dir.join("snapshots")).map_err(io_error(&place.dir))?;
-    // A first start makes one segment; a log that was used has a second one sooner or
-    // later, and a snapshot. What it has at once is a second frame.
+    // An interrupted first start leaves one segment with one frame. A second frame, a second
+    // segment or a snapshot means that the log was used.
     for name in &names {
         let path = wal.join(name);
         let file = vfs.open(&path).map_err(io_error(&path))?;
@@ -224,7 +228,7 @@ fn clear_unfinished(place: &Place) -> Result<(), StartError> {
     Ok(())
 }
 
-/// What the image holds, if it is whole and the log goes on from it.
+/// Returns the image's state if the image is intact and the log continues from its position.
 pub(super) fn read_image(
     image: &mut Image,
     recovered: &Recovered,
@@ -241,13 +245,14 @@ pub(super) fn read_image(
             return Ok(None);
         }
     };
-    // Too old to go on from (a restored copy, say): a snapshot reaches further.
+    // The image may be older than the start of the log, for example after a restore. A snapshot is
+    // then used instead.
     let reachable = reaches(recovered, loaded.0.at, "image")?;
     Ok(reachable.then_some(loaded))
 }
 
-/// The newest snapshot that is whole and that the log goes on from; or nothing at
-/// all, where the log goes back to the beginning.
+/// Returns the newest intact snapshot from which the log continues. Returns an empty state if the
+/// log has never been truncated.
 pub(super) fn read_snapshot(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -270,8 +275,8 @@ pub(super) fn read_snapshot(
         }
     }
     let membership = match recovered.base {
-        // Nobody else's log begins there: a member alone with an empty state would be a
-        // second group of the same name.
+        // Only the first replica's log starts at `GENESIS`. Any other replica would become a second
+        // cluster with the same ID.
         GENESIS if identity.replica_id == FIRST_REPLICA => Membership::single(FIRST_REPLICA),
         NOTHING => Membership::default(),
         base => return Err(StartError::NothingToStartFrom { base: base.index }),
@@ -280,7 +285,8 @@ pub(super) fn read_snapshot(
     Ok((Header { at: recovered.base, membership, chain: state.chain(), hashed_by: 0 }, state))
 }
 
-/// Whether the log goes on from `held`.
+/// Whether the log continues from `held`. Fails if the log should contain that position but does
+/// not.
 fn reaches(recovered: &Recovered, held: Position, what: &'static str) -> Result<bool, StartError> {
     if held.index < recovered.base.index {
         return Ok(false);
@@ -300,7 +306,7 @@ fn reaches(recovered: &Recovered, held: Position, what: &'static str) -> Result<
     Err(StartError::LogBehind { what, held: held.index, last })
 }
 
-/// For `map_err`: what could not be used.
+/// Returns a `map_err` closure that attaches `path` to an I/O error.
 pub(super) fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> StartError {
     move |source| StartError::Io { path: path.to_owned(), source }
 }

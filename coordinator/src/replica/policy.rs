@@ -1,9 +1,11 @@
-//! Which change of the group is due, if any: what the leader's membership task proposes.
+//! Decides which membership change or leadership transfer the leader should make next.
 //!
-//! Pure, so that every leader decides the same on the same rows, and a table can test
-//! it. One change at a time; whoever leads in the middle of one finishes it. Voters
-//! change in a joint configuration only, which is left by a change of its own, so that no
-//! majority is lost between two simple changes. A leader that is to leave hands over first.
+//! The policy is a pure function, so every leader reaches the same decision from the same inputs,
+//! and tests can be tables.
+//!
+//! Changes happen one at a time, and a new leader finishes a change in progress. Voters change only
+//! through a joint configuration, which a separate change ends, so the cluster cannot lose its
+//! majority between two simple changes. A leader that is being removed transfers leadership first.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,64 +16,66 @@ use steading_core::State;
 use super::membership::Membership;
 use super::node::GroupStatus;
 
-/// Entries that a learner may be behind the commit and still become a voter. A voter
-/// that is behind counts for the majority, and commits wait for it.
+/// How many entries a learner may be behind the commit index and still be promoted. A lagging voter
+/// counts towards the majority and would delay commits.
 pub(crate) const CATCH_UP_ENTRIES_MAX: u64 = 1024;
 
-/// Most voters. More make every commit slower and the group no safer.
+/// Maximum number of voters. More voters would slow down every commit without a practical gain in
+/// safety.
 pub(crate) const VOTERS_MAX: usize = 7;
 
-/// What the leader knows.
+/// The leader's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Group {
     pub(crate) leader: u64,
     pub(crate) commit: u64,
     pub(crate) membership: Membership,
-    /// By id: everybody who has a row or is in Raft's configuration.
+    /// Every replica that has a row in the state or is in the Raft configuration, by ID.
     pub(crate) members: BTreeMap<u64, Member>,
 }
 
-/// What the leader knows of a member.
+/// The leader's view of one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Member {
-    /// It has a row. Who has none was there before rows were, and stays.
+    /// True if the member has a row in the state. A member without a row predates such rows and is
+    /// left in place.
     pub(crate) known: bool,
-    /// Asked to leave.
+    /// True if the member's removal was requested.
     pub(crate) removed: bool,
-    /// It leaves even where the number of voters becomes even.
+    /// True if the member is removed even when that leaves an even number of voters.
     pub(crate) forced: bool,
-    /// The last entry that it is known to have.
+    /// The index of the last entry that the member is known to have.
     pub(crate) matched: u64,
-    /// It answers.
+    /// True if the member has responded recently.
     pub(crate) active: bool,
-    /// Its clock is too far off the others' for it to lead.
+    /// True if the member's clock skew is too large for it to lead.
     pub(crate) clock_is_off: bool,
-    /// How often this leader has offered it the lead, and was left with it.
+    /// The number of failed leadership transfers from this leader to the member.
     pub(crate) declined: u32,
 }
 
-/// What is to be proposed.
+/// The next action for the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     AddLearner(u64),
     RemoveLearner(u64),
-    /// In one joint configuration.
+    /// Adds and removes voters in one joint configuration.
     Voters {
         add: Vec<u64>,
         remove: Vec<u64>,
     },
     /// Ends the joint configuration.
     LeaveJoint,
-    /// Somebody else has to lead first.
+    /// Transfers leadership to this replica before any other change.
     Transfer(u64),
 }
 
-/// The next change, or none.
+/// Returns the next change, if one is needed.
 pub(crate) fn due(group: &Group) -> Option<Change> {
     let membership = &group.membership;
     if membership.is_joint() {
-        // Elected in the middle by the older majority: who is no voter afterwards must not
-        // be the one who ends it.
+        // The old majority may have elected this leader during the change. A leader that is not a
+        // voter in the new configuration must not complete the change.
         return match membership.votes(group.leader) {
             true => Some(Change::LeaveJoint),
             false => group.successor().map(Change::Transfer),
@@ -98,13 +102,13 @@ pub(crate) fn due(group: &Group) -> Option<Change> {
         if let Some(to) = group.successor() {
             return Some(Change::Transfer(to));
         }
-        // Its successor has to become a voter first.
+        // No successor exists yet, so add the new voters before removing anyone.
         remove.clear();
     }
     (!add.is_empty() || !remove.is_empty()).then_some(Change::Voters { add, remove })
 }
 
-/// Whether `replica`, a voter, could leave now without `force`.
+/// Whether `replica` could be removed now without `--force`.
 pub(crate) fn may_leave(group: &Group, replica: u64) -> bool {
     let mut group = group.clone();
     group.members.entry(replica).or_default().removed = true;
@@ -117,7 +121,7 @@ impl Group {
         self.members.get(&id).copied().unwrap_or_default()
     }
 
-    /// Who should become a voter, and which voters should leave.
+    /// Returns the learners to promote and the voters to remove.
     fn voters_wanted(&self) -> Option<(Vec<u64>, Vec<u64>)> {
         let voters = &self.membership.voters;
         let (leaving, staying): (Vec<u64>, Vec<u64>) =
@@ -136,7 +140,7 @@ impl Group {
         if add.is_empty() && leaving.is_empty() {
             return None;
         }
-        // The new majority has to be there, or nothing is ever committed again.
+        // A majority of the new voters must be reachable, or the cluster could never commit again.
         let wanted: BTreeSet<u64> = staying.iter().chain(&add).copied().collect();
         let there = wanted.iter().filter(|id| self.is_there(**id)).count();
         (there > wanted.len() / 2).then_some((add, leaving))
@@ -146,15 +150,16 @@ impl Group {
         id == self.leader || self.member(id).active
     }
 
-    /// Whether it could vote.
+    /// Whether the member is active and caught up enough to become a voter.
     pub(crate) fn is_ready(&self, id: u64) -> bool {
         let member = self.member(id);
         let behind = self.commit.saturating_sub(member.matched);
         member.active && !member.removed && behind <= CATCH_UP_ENTRIES_MAX
     }
 
-    /// Who should lead next: the voter that is furthest, of those that may and answer, and
-    /// have declined least often: one on a full disk does not say so.
+    /// Chooses the next leader among the active, eligible voters: first by fewest declined
+    /// transfers, then by longest log. Declined transfers are the only sign of a voter with a full
+    /// disk.
     pub(crate) fn successor(&self) -> Option<u64> {
         let may = |id: &u64| {
             let member = self.member(*id);
@@ -168,7 +173,7 @@ impl Group {
     }
 }
 
-/// What the leader knows of the group by Raft's status and the rows.
+/// Builds the leader's view of the cluster from the Raft status and the replica rows.
 pub(crate) fn as_seen(
     leader: u64,
     status: GroupStatus,
@@ -195,8 +200,8 @@ pub(crate) fn as_seen(
     Group { leader, commit, membership, members }
 }
 
-/// The change as Raft has it. Learners change one at a time, voters in a joint
-/// configuration that stays until a change of its own ends it.
+/// Converts a change to Raft's form. Learners change one at a time. Voters change in a joint
+/// configuration, which a separate change ends.
 pub(crate) fn to_raft(change: &Change) -> ConfChangeV2 {
     let one = |kind, id| {
         let mut one = ConfChangeSingle::default();
@@ -214,7 +219,7 @@ pub(crate) fn to_raft(change: &Change) -> ConfChangeV2 {
             let remove = remove.iter().map(|id| one(ConfChangeType::RemoveNode, *id));
             all.changes.extend(add.chain(remove));
         }
-        // The empty change ends it. A transfer is none.
+        // An empty change leaves the joint configuration. A transfer is not a configuration change.
         Change::LeaveJoint | Change::Transfer(_) => (),
     }
     all
@@ -224,9 +229,13 @@ pub(crate) fn to_raft(change: &Change) -> ConfChangeV2 {
 mod tests {
     use super::*;
 
-    // `V`: voter, `L`: learner, `O`: leaves the joint configuration, `-`: in none; then the
-    // id. Behind it `*`: leads, `!`: removed, `f`: forced, `z`: does not answer, `s`: far
-    // behind, `c`: its clock is off, `d`: has declined, `?`: has no row.
+    // Each word describes one member as a role, an ID and flags.
+    //
+    // Roles: `V` voter, `L` learner, `O` outgoing voter in a joint configuration, `-` not in the
+    // configuration.
+    //
+    // Flags: `*` leader, `!` removed, `f` forced, `z` unreachable, `s` far behind, `c` skewed
+    // clock, `d` declined a transfer, `?` no row.
 
     #[test]
     fn a_group_grows_by_learners_and_becomes_odd() {

@@ -1,9 +1,9 @@
-//! Reads that wait for the group: asked of the leader in waves, asked again where
-//! the question or the answer was lost, and ended by a bound in time.
+//! Tracks pending read barriers. They are batched into Raft ReadIndex requests, retried if a
+//! request or response is lost, and failed after a timeout.
 //!
-//! Each question has a context that no other question of the group has: replica,
-//! start, number. Were one used twice, the leader would answer the second with the
-//! index that it read for the first.
+//! Each request has a context that is unique in the cluster: the replica ID, the process ID and a
+//! sequence number. If a context were reused, the leader would answer the second request with the
+//! stale index of the first.
 
 use std::collections::BTreeMap;
 
@@ -11,46 +11,46 @@ use tokio::sync::oneshot;
 
 use super::ProposeError;
 
-/// Answers a read barrier.
+/// Delivers the outcome of a read barrier to its caller.
 pub(crate) type Reader_ = oneshot::Sender<Result<(), ProposeError>>;
 
-/// Ticks after which a question that has no answer is asked again.
+/// Interval after which an unanswered request is repeated.
 const ASK_AGAIN_TICKS: u64 = 4;
 
-/// Ticks after which a read ends without an answer.
+/// Timeout for a read barrier.
 const WAIT_TICKS_MAX: u64 = 80;
 
-/// Bytes of a context: replica, start and number.
+/// Length of a request's context: the replica ID, the process ID and the sequence number.
 const CONTEXT_BYTES: usize = 24;
 
-/// Somebody who waits for a barrier.
+/// A pending read barrier.
 #[derive(Debug)]
 struct Waiting {
     reader: Reader_,
-    /// Only this replica's own leadership will do.
+    /// True if the barrier requires this replica to be the leader.
     lead: bool,
-    /// The tick at which it came.
+    /// The tick at which the barrier was requested.
     since: u64,
 }
 
-/// What stands where.
+/// The pending read barriers, grouped by stage.
 #[derive(Debug)]
 pub(crate) struct Reads {
     replica: u64,
     start: u64,
-    /// Number of the last question, and the tick at which it was asked.
+    /// The sequence number of the last request. `asked_at` is the tick at which it was sent.
     last: u64,
     asked_at: u64,
     new: Vec<Waiting>,
-    /// By the first question that was asked after they came: the answer to it, or to
-    /// any later one, is theirs.
+    /// Barriers keyed by the first request sent after they arrived. The response to that request or
+    /// to any later request confirms them.
     asked: BTreeMap<u64, Vec<Waiting>>,
-    /// By the index that must be applied first.
+    /// Confirmed barriers, keyed by the index that must be applied before they complete.
     ready: BTreeMap<u64, Vec<Reader_>>,
 }
 
 impl Reads {
-    /// `start` must differ from that of every other start of this replica.
+    /// `start` must be unique among all processes that have run as this replica.
     pub(crate) const fn new(replica: u64, start: u64) -> Self {
         Self {
             replica,
@@ -67,7 +67,7 @@ impl Reads {
         self.new.extend(reads.into_iter().map(|reader| Waiting { reader, lead, since: tick }));
     }
 
-    /// The context of a question to ask now, if one is due.
+    /// Returns the context for a new ReadIndex request, if one is due.
     pub(crate) fn question(&mut self, tick: u64) -> Option<Vec<u8>> {
         let again = !self.asked.is_empty() && tick >= self.asked_at + ASK_AGAIN_TICKS;
         if self.new.is_empty() && !again {
@@ -82,7 +82,7 @@ impl Reads {
         Some(parts.iter().flat_map(|part| part.to_be_bytes()).collect())
     }
 
-    /// Takes in the leader's answer.
+    /// Records the leader's response to a ReadIndex request.
     pub(crate) fn answered(&mut self, context: &[u8], index: u64) {
         let Some(number) = self.number(context) else { return };
         let later = self.asked.split_off(&(number + 1));
@@ -91,18 +91,18 @@ impl Reads {
         self.ready.entry(index).or_default().extend(now);
     }
 
-    /// Those whose index is applied.
+    /// Removes and returns the barriers whose index has been applied.
     pub(crate) fn passed(&mut self, applied: u64) -> impl Iterator<Item = Reader_> + use<> {
         let later = self.ready.split_off(&(applied + 1));
         std::mem::replace(&mut self.ready, later).into_values().flatten()
     }
 
-    /// Those that ask for leadership where there is none.
+    /// Removes and returns the barriers that require this replica to be the leader.
     pub(crate) fn take_lead(&mut self) -> Vec<Reader_> {
         self.take(|waiting| waiting.lead)
     }
 
-    /// Those that have waited for too long.
+    /// Removes and returns the barriers that have timed out.
     pub(crate) fn take_late(&mut self, tick: u64) -> Vec<Reader_> {
         self.take(|waiting| tick >= waiting.since + WAIT_TICKS_MAX)
     }

@@ -12,7 +12,7 @@
 //!
 //! `recall.json` records its own creation time. If the file was restored from a copy, the file
 //! system reports a later creation time, which reveals the copy. A disk that reverts as a whole, as
-//! with a machine snapshot, is not detected this way. See `node/returning.rs`.
+//! with a machine snapshot, is not detected this way. See the node's `startup_check` module.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,31 +28,31 @@ const FILE: &str = "recall.json";
 
 const VERDICT: &str = "verdict.txt";
 
-/// What is known for certain of another member, by its id.
+/// The record for each peer, by replica ID.
 pub(crate) type Others = BTreeMap<u64, Known>;
 
-/// Of one member. It was durable there before it was said.
+/// A lower bound on the data that a peer has stored durably.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
-    /// The latest term in which it spoke.
+    /// The highest term in any message from the peer.
     pub(crate) term: u64,
-    /// The last committed entry that it acknowledged.
+    /// The index of the last committed entry that the peer acknowledged.
     pub(crate) index: u64,
-    /// It stopped for good, as it said: nothing that comes from it counts.
+    /// True if the peer reported that it has stopped permanently. Its messages are then ignored.
     pub(crate) condemned: bool,
 }
 
-/// The file.
+/// The content of `recall.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Row {
-    /// Which file this is, as the file system has it. None where it does not say.
+    /// The file's own creation stamp, or `None` if the file system does not provide one.
     born: Option<(u64, u64)>,
-    /// The directory was put back, and nobody has said yet that nothing is missing.
+    /// True if the directory was restored from a copy and has not been confirmed as complete.
     copied: bool,
     others: Others,
 }
 
-/// The two files, in the replica's directory.
+/// Reads and writes `recall.json` and `verdict.txt` in the replica's directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Recall {
     vfs: Arc<dyn Vfs>,
@@ -64,12 +64,12 @@ impl Recall {
         Self { vfs, dir }
     }
 
-    /// What was known of the others, and whether the directory was put back from a copy.
+    /// Returns the records about peers, and whether the directory was restored from a copy.
     pub(crate) fn load(&self) -> (Others, bool) {
         let path = self.dir.join(FILE);
         let bytes = match self.vfs.open(&path).and_then(|file| read_all(&*file)) {
             Ok(bytes) => bytes,
-            // A new directory, or one of a version that knew of no such file.
+            // The directory is new, or was written by a version without this file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Default::default(),
             Err(error) => {
                 tracing::warn!(
@@ -91,11 +91,12 @@ impl Recall {
         (row.others, row.copied || moved)
     }
 
-    /// Writes the file anew, so that what is put back later is older than it.
+    /// Replaces `recall.json` with a new file, so that any earlier copy has an outdated creation
+    /// stamp.
     ///
     /// # Errors
     ///
-    /// The disk's. What was written before stays.
+    /// An I/O error, in which case the previous file remains.
     pub(crate) fn keep(&self, others: &Others, copied: bool) -> io::Result<()> {
         let tmp = self.dir.join("recall.tmp");
         let mut file = self.vfs.create(&tmp)?;
@@ -106,21 +107,21 @@ impl Recall {
         self.vfs.sync_dir(&self.dir)
     }
 
-    /// Why this replica must never go on, if that was found before.
+    /// Returns the recorded reason why this replica must never start again, if any.
     ///
     /// # Errors
     ///
-    /// The disk's.
+    /// An I/O error.
     pub(crate) fn verdict(&self) -> io::Result<Option<String>> {
         let Some(file) = if_there(self.vfs.open(&self.verdict_path()))? else { return Ok(None) };
         Ok(Some(String::from_utf8_lossy(&read_all(&*file)?).into_owned()))
     }
 
-    /// Makes it so that this replica never goes on.
+    /// Durably records that this replica must never start again.
     ///
     /// # Errors
     ///
-    /// The disk's.
+    /// An I/O error.
     pub(crate) fn condemn(&self, why: &str) -> io::Result<()> {
         let mut file = self.vfs.create(&self.verdict_path())?;
         file.write_at(0, why.as_bytes())?;
@@ -133,7 +134,7 @@ impl Recall {
     }
 }
 
-/// What a replica remembers now, for who writes it down.
+/// A copy of the records about peers, ready to be saved.
 #[derive(Clone, Debug)]
 pub(crate) struct Remembered {
     pub(crate) recall: Recall,
@@ -142,7 +143,8 @@ pub(crate) struct Remembered {
 }
 
 impl Remembered {
-    /// Writes it down. What is older than it says less, and nothing wrong.
+    /// Saves the records. A failure is only logged, because older records are still valid lower
+    /// bounds.
     pub(crate) fn keep(&self) {
         if let Err(error) = self.recall.keep(&self.others, self.copied) {
             tracing::warn!(%error, "cannot save the log positions of the other coordinators");

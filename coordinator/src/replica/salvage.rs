@@ -1,4 +1,5 @@
-//! What a stopped replica holds, without its group.
+//! Reads the state from a stopped replica's directory without contacting its cluster, for recovery
+//! from a lost quorum.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,24 +15,24 @@ use super::open::{Place, StartError, open_log, read_image, read_snapshot};
 use super::vfs::RealFs;
 use super::wal::{self, Position, Record};
 
-/// Kind of an entry that holds proposals; the others change the membership.
+/// The kind of a log entry that holds proposals. Other kinds are membership changes.
 const NORMAL: u8 = 0;
 
-/// What was found in a replica's directory.
+/// The data recovered from a replica's directory.
 #[derive(Debug)]
 pub(crate) struct Salvaged {
     pub(crate) cluster_id: String,
     pub(crate) replica_id: u64,
-    /// The last entry of the log. Of several survivors the one with the largest term, and
-    /// then the largest index, has everything that was acknowledged and that any of them has.
+    /// The position of the last log entry. Among several survivors, the one with the highest term
+    /// and then the highest index has every acknowledged entry that any of them has.
     pub(crate) last: Position,
-    /// With every entry of the log applied, also those of which this replica never heard
-    /// that they are committed: they may have been acknowledged.
+    /// The state with every log entry applied. This includes entries not known here to be
+    /// committed, because they may have been acknowledged.
     pub(crate) state: State,
 }
 
-/// Reads the directory of a replica that does not run. It stays as it is, but for a torn
-/// end of the log, which a start would wipe as well.
+/// Reads the directory of a stopped replica. The only change made is to erase a torn write at the
+/// end of the log, as a normal start would.
 ///
 /// # Errors
 ///
@@ -73,7 +74,7 @@ pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartE
         let undecodable = |source| ReplicaError::Entry { index: at.index, source };
         let (now, proposals) = decode_wave(&data, FEATURE_LEVEL).map_err(undecodable)?;
         for proposal in proposals {
-            // Refused ones change nothing.
+            // A rejected proposal leaves the state unchanged.
             let _ = state.apply(now, proposal);
         }
     }

@@ -1,10 +1,14 @@
-//! A file system in memory that forgets what was not synced, in every way that a
-//! power cut can: sectors lost, kept or older, in any order; names that were
-//! not synced likewise. Deterministic for a seed.
+//! An in-memory file system that simulates power failures, deterministically for a given seed.
 //!
-//! The model: a sector (512 bytes) is written whole or not at all; what a sync
-//! that returned success covers is kept; a rename is atomic. A sync that failed
-//! leaves pages that are readable, clean, and not on the disk.
+//! After a power failure, each unsynced sector independently has its old, its latest or an
+//! intermediate content. Each unsynced directory change may be lost too.
+//!
+//! The model makes these assumptions:
+//!
+//! - A 512-byte sector is written atomically.
+//! - Data covered by a successful sync survives.
+//! - A rename is atomic.
+//! - After a failed sync, the pages stay readable and count as clean, but are not on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,40 +23,40 @@ pub use super::sim_dice::Dice;
 use super::vfs::{Vfs, VfsFile};
 use names::NameChange;
 
-/// What a disk writes whole, bytes.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
-/// What goes wrong besides power.
+/// Injected faults other than power failures.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// Every fdatasync says yes and does nothing: the disk that lies, or the code that forgot.
+    /// Makes `fdatasync` succeed without syncing, which models a lying disk or a missing sync.
     pub ignore_data_syncs: bool,
-    /// The disk holds this many bytes.
+    /// The disk's capacity in bytes.
     pub capacity: Option<u64>,
-    /// The n-th sync from now fails, and loses what it should have written.
+    /// Fails a sync after this many further syncs, and loses the data that it should have written.
     pub fail_sync_in: Option<u64>,
-    /// The n-th write from now fails, half of it done.
+    /// Fails a write halfway through, after this many further writes.
     pub fail_write_in: Option<u64>,
 }
 
-/// What went wrong so far, so that a simulation can tell that it did.
+/// Counts the faults that occurred, so that a simulation can verify its coverage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// Of unsynced sectors, when the power went: as they were before, as they were last,
-    /// and as they were in between.
+    /// Unsynced sectors that reverted to their old content in a power failure. The next two fields
+    /// count sectors that kept their latest or an intermediate content.
     pub sectors_lost: u64,
     pub sectors_kept: u64,
     pub sectors_older: u64,
-    /// Unsynced changes of names that the power took back.
+    /// Unsynced directory changes that a power failure reverted.
     pub names_lost: u64,
-    /// Power cuts in the middle of an operation.
+    /// Power failures that occurred during an operation.
     pub cut_short: u64,
     pub syncs_failed: u64,
     pub writes_failed: u64,
     pub writes_refused: u64,
 }
 
-/// The file system; clones are handles of the same one.
+/// A handle to the simulated file system. Clones share the same disk.
 #[derive(Clone, Debug, Default)]
 pub struct SimFs(Arc<Mutex<Disk>>);
 
@@ -60,32 +64,32 @@ pub struct SimFs(Arc<Mutex<Disk>>);
 struct Disk {
     inodes: BTreeMap<u64, Inode>,
     inode_last: u64,
-    /// Names as the running system sees them.
+    /// The directory entries that the running system sees.
     names: BTreeMap<PathBuf, u64>,
-    /// Names as they are on the disk.
+    /// The directory entries that are on the disk.
     durable_names: BTreeMap<PathBuf, u64>,
-    /// What was done to names since, oldest first.
+    /// Unsynced directory changes, oldest first.
     name_changes: Vec<NameChange>,
     dirs: BTreeSet<PathBuf>,
     faults: Faults,
-    /// Operations until the power goes.
+    /// The number of operations left before the power fails.
     fuse: Option<u64>,
     dead: bool,
-    /// Raised by a power cut and by a kill: handles of earlier lives are dead.
+    /// Incremented by each power failure or kill, which invalidates all open handles.
     life: u64,
     operations: u64,
     losses: Losses,
-    /// How often its files were put back one by one.
+    /// The number of simulated file-by-file restores.
     copies: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
-    /// As the running system sees it.
+    /// The content that the running system sees.
     bytes: Vec<u8>,
-    /// As it is on the disk.
+    /// The content that is on the disk.
     durable: Vec<u8>,
-    /// Sectors written since the last sync, with every content they had meanwhile.
+    /// The sectors written since the last sync, each with all of its intermediate versions.
     dirty: BTreeMap<usize, Vec<Vec<u8>>>,
 }
 
@@ -120,9 +124,9 @@ impl Inode {
         self.durable[from..end].copy_from_slice(bytes);
     }
 
-    /// Each unsynced sector is as it was, as it is, or as it was in between.
+    /// Gives each unsynced sector its old, its latest or an intermediate content.
     fn lose_power(&mut self, dice: &mut Dice, losses: &mut Losses) {
-        // Whole files lost and whole files kept are the likely ends, so they get their share.
+        // Draw one survival rate per file, so that losing or keeping the whole file is common.
         let kept_of_4 = dice.below(5);
         for (sector, versions) in std::mem::take(&mut self.dirty) {
             if dice.chance(kept_of_4, 4) {
@@ -146,54 +150,53 @@ impl Inode {
 }
 
 impl SimFs {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets what goes wrong from now on.
+    /// Sets the faults to inject from now on.
     pub fn set_faults(&self, faults: Faults) {
         self.disk().faults = faults;
     }
 
-    /// Cuts the power in the middle of the operation after `operations` more.
+    /// Lets `operations` more operations succeed, and cuts the power during the next.
     pub fn cut_power_after(&self, operations: u64) {
         self.disk().fuse = Some(operations);
     }
 
-    /// Operations so far that changed something.
+    /// Returns the number of mutating operations so far.
     pub fn operations(&self) -> u64 {
         self.disk().operations
     }
 
-    /// Faults so far that somebody was told of: syncs and writes that failed, and writes that
-    /// a full disk refused. Not what power cuts did.
+    /// Returns the number of injected errors so far: failed syncs, failed writes and writes to a
+    /// full disk. Power failures are not counted.
     pub fn failures(&self) -> u64 {
         let losses = self.losses();
         losses.syncs_failed + losses.writes_failed + losses.writes_refused
     }
 
-    /// Everything that went wrong so far.
+    /// Returns the counts of all faults so far.
     pub fn losses(&self) -> Losses {
         self.disk().losses
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of all files.
     pub fn used(&self) -> u64 {
         self.disk().used()
     }
 
-    /// A power cut that is to come is called off.
+    /// Cancels a scheduled power failure.
     pub fn calm(&self) {
         self.disk().fuse = None;
     }
 
-    /// Whether the power is off.
     pub fn is_off(&self) -> bool {
         self.disk().dead
     }
 
-    /// The power is back (and was cut, if it was not): what is left is decided by `dice`.
+    /// Simulates a power failure and a reboot. `dice` decides which unsynced data survives.
     pub fn power_cycle(&self, dice: &mut Dice) {
         let mut disk = self.disk();
         disk.life += 1;
@@ -218,25 +221,25 @@ impl SimFs {
         disk.inodes.retain(|inode, _| named.contains(inode));
     }
 
-    /// The process is killed: its handles are gone, the page cache stays.
+    /// Simulates killing the process. Open handles become invalid, but the page cache survives.
     pub fn kill(&self) {
         let mut disk = self.disk();
         disk.life += 1;
         disk.fuse = None;
     }
 
-    /// The bytes of a file as the running system sees them.
+    /// Returns a file's content as the running system sees it.
     pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
         let disk = self.disk();
         disk.names.get(path).map(|inode| disk.inodes[inode].bytes.clone())
     }
 
-    /// Every file, by its path.
+    /// Returns the paths of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
         self.disk().names.keys().cloned().collect()
     }
 
-    /// Replaces the bytes of a file, on the disk too: a fault of the disk.
+    /// Modifies a file both in the page cache and on the disk, to simulate corruption.
     pub fn damage(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.disk();
         let Some(&inode) = disk.names.get(path) else { return };
@@ -246,7 +249,7 @@ impl SimFs {
         inode.dirty.clear();
     }
 
-    /// A disk with the same content, apart from this one.
+    /// Returns an independent disk with the same content.
     pub fn copy(&self) -> Self {
         let disk = self.disk();
         Self(Arc::new(Mutex::new(Disk {
@@ -261,7 +264,7 @@ impl SimFs {
         })))
     }
 
-    /// Its files are written anew, as `cp` does it: the file system can tell.
+    /// Simulates restoring every file with `cp`, which changes the files' creation stamps.
     pub fn put_back(&self) {
         self.disk().copies += 1;
     }
@@ -276,8 +279,8 @@ impl SimFs {
 }
 
 impl Disk {
-    /// Counts one operation that changes something. `Ok(true)`: the power goes
-    /// while it happens, so it has its effect but nobody hears of it.
+    /// Counts a mutating operation. Returns `Ok(true)` if the power fails during the operation,
+    /// which then takes effect but reports an error.
     fn burn(&mut self) -> io::Result<bool> {
         if self.dead {
             return Err(power_is_off());
@@ -467,7 +470,7 @@ impl VfsFile for SimFile {
                 Some(0) => {
                     disk.faults.fail_sync_in = None;
                     disk.losses.syncs_failed += 1;
-                    // The pages stay readable and are clean, as Linux leaves them.
+                    // As on Linux, the pages stay readable and are marked clean.
                     inode.dirty.clear();
                     return Err(io::Error::other("input/output error"));
                 }

@@ -1,5 +1,5 @@
-//! One member of a simulated group: the real node, log and keeper without threads
-//! and clocks, told what time it is and what came in. For the simulator.
+//! One member of a simulated cluster. It runs the real node, log and checkpointer without threads
+//! or clocks, and the simulator supplies the time and the messages.
 
 mod group;
 
@@ -26,15 +26,15 @@ use super::snapshot::{self, SnapshotError};
 use super::testkit::{Answer, Layout};
 use super::wal::Position;
 
-/// Most batches of messages that go out while a leader writes. Where that is full, as the
-/// product's own line may be, they go with the others, once all is written.
+/// Capacity of the channel for messages that a leader sends before its own write. As in production,
+/// overflow is sent after the write.
 const EARLY_MAX: usize = 4;
 
-/// Bytes of entries that a member keeps in memory for others that lag: some dozen entries,
-/// so that those that stood still or were cut off for a while are given snapshots.
+/// How many bytes of entries a member keeps for lagging followers. This is only a few dozen
+/// entries, so that paused or partitioned members need snapshots.
 const LAGGING_BYTES: u64 = 4 << 10;
 
-/// A message to another member, and the snapshot that it speaks of.
+/// A Raft message in transit, with the snapshot data that it refers to, if any.
 #[derive(Clone, Debug)]
 pub struct Letter {
     message: Message,
@@ -42,17 +42,17 @@ pub struct Letter {
 }
 
 impl Letter {
-    /// The member that it is for.
+    /// Returns the ID of the recipient.
     pub const fn to(&self) -> u64 {
         self.message.to
     }
 
-    /// Whether it brings a snapshot, so that its sender is to hear whether it arrived.
+    /// Whether the message carries a snapshot, whose delivery must be reported to the sender.
     pub const fn is_snapshot(&self) -> bool {
         self.snapshot.is_some()
     }
 
-    /// The same, its snapshot damaged on the way: a part is missing, or different.
+    /// Returns the message with its snapshot truncated or corrupted.
     #[must_use]
     pub fn damaged(mut self, dice: &mut Dice) -> Self {
         if let Some(bytes) = self.snapshot.as_ref().filter(|bytes| !bytes.is_empty()) {
@@ -68,7 +68,7 @@ impl Letter {
         self
     }
 
-    /// What it says, in a few words.
+    /// Returns a short description for traces.
     pub fn kind(&self) -> String {
         let message = &self.message;
         let (entries, reject) = (message.entries.len(), if message.reject { " no" } else { "" });
@@ -81,51 +81,53 @@ impl Letter {
     }
 }
 
-/// What came of a round. Numbers are the caller's.
+/// The results of one processing round. Proposals and reads are identified by the numbers that the
+/// caller assigned.
 #[derive(Debug, Default)]
 pub struct Happened {
     pub letters: Vec<Letter>,
     pub answers: Vec<(u64, Answer)>,
     pub reads: Vec<(u64, Result<(), ProposeError>)>,
-    /// Of a leader's accepted proposals.
+    /// The effects of the proposals that were accepted while this member was the leader.
     pub effects: Vec<Effect>,
     pub applied: bool,
-    /// The state was replaced by a snapshot's.
+    /// True if a received snapshot replaced the state.
     pub installed: bool,
-    /// The same, while the keeper had something of the earlier state at hand.
+    /// True if a snapshot replaced the state while the checkpointer had a job for the earlier
+    /// state.
     pub installed_at_work: bool,
-    /// Index, time and proposals of every wave that was applied.
+    /// The index, timestamp and proposals of every applied batch.
     pub waves: Vec<(u64, Timestamp, Vec<Proposal>)>,
 }
 
-/// A member. Its thread's work, step by step.
+/// A simulated replica. Its methods perform the steps of the real event loop one at a time.
 #[derive(Debug)]
 pub struct Member {
     node: Node,
     keeper: Keeper,
-    /// What the keeper is at.
+    /// The checkpointer's current job.
     job: Option<Job>,
     output: Output,
-    /// Where a leader's messages go while it writes.
+    /// The channel for messages that a leader sends before its own write.
     early: mpsc::Sender<Vec<Message>>,
     sent_early: mpsc::Receiver<Vec<Message>>,
     answers: VecDeque<(u64, oneshot::Receiver<Answer>)>,
     reads: VecDeque<(u64, oneshot::Receiver<Result<(), ProposeError>>)>,
-    /// Of the elections' chances: Raft's own are not replayed.
+    /// Seeds the election timeouts, because Raft's own random numbers are not reproducible.
     seed: u64,
     ticks: u64,
-    /// What a snapshot made it stop for.
+    /// A fatal error from installing a snapshot, which the next `process` returns.
     failed: Option<ReplicaError>,
-    /// A change of the members that it waits for.
+    /// The pending membership change.
     change: Option<oneshot::Receiver<Result<(), ProposeError>>>,
-    /// A snapshot took the place of the state.
+    /// True if a received snapshot replaced the state in this round.
     installed: bool,
     installed_at_work: bool,
 }
 
 impl Member {
-    /// Opens the directory, which becomes that of `joined` where it is empty. `seed` decides
-    /// its elections' timing.
+    /// Opens the member's directory. An empty directory takes the identity `joined`. `seed`
+    /// determines the election timeouts.
     ///
     /// # Errors
     ///
@@ -169,7 +171,7 @@ impl Member {
         Ok(member)
     }
 
-    /// Time passed: one tick.
+    /// Advances the member by one tick.
     pub fn tick(&mut self) {
         self.ticks += 1;
         if !self.node.is_timeless() {
@@ -178,11 +180,11 @@ impl Member {
         self.draw_election();
     }
 
-    /// A message of another member came in. One that makes no sense is dropped.
+    /// Delivers a message from another member. Invalid messages are dropped.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError`]: a snapshot came in and could not be kept. Nothing happened.
+    /// [`SnapshotError`] if a received snapshot cannot be stored. The message then has no effect.
     pub fn step(&mut self, letter: Letter) -> Result<(), SnapshotError> {
         let Letter { message, snapshot } = letter;
         match snapshot {
@@ -201,7 +203,7 @@ impl Member {
         Ok(())
     }
 
-    /// As it comes in from another replica: written, synced, read back, staged.
+    /// Writes, syncs, verifies and stages a received snapshot, as in production.
     fn take_snapshot(&self, message: &Message, bytes: &[u8]) -> Result<Staged, SnapshotError> {
         let metadata = message.get_snapshot().get_metadata();
         let at = Position { index: metadata.index, term: metadata.term };
@@ -215,7 +217,7 @@ impl Member {
         Ok(Staged { header, state })
     }
 
-    /// The file of the snapshot that a message speaks of.
+    /// Reads the snapshot file that `message` refers to.
     fn snapshot_for(&self, message: &Message) -> Option<Arc<Vec<u8>>> {
         let index = message.get_snapshot().get_metadata().index;
         let path = snapshot::find(&*self.keeper.vfs, &self.keeper.snapshots, index).ok()?;
@@ -223,17 +225,17 @@ impl Member {
         super::vfs::read_all(&*file).ok().map(Arc::new)
     }
 
-    /// A snapshot that was sent arrived, or did not.
+    /// Reports whether a snapshot reached its recipient.
     pub fn snapshot_sent(&mut self, to: u64, arrived: bool) {
         self.node.snapshot_sent(to, arrived);
     }
 
-    /// Hears, rightly or not, that the process of another member has ended.
+    /// Reports, possibly falsely, that another member's process has exited.
     pub fn is_over(&mut self, other: u64) {
         self.node.is_over(other);
     }
 
-    /// Makes a wave of the proposals; `clock` is this machine's.
+    /// Proposes a batch as one log entry. `clock` is this member's wall clock.
     pub fn propose(&mut self, clock: Timestamp, wave: Vec<(u64, Proposal)>) {
         let mut waiting = Vec::with_capacity(wave.len());
         for (number, proposal) in wave {
@@ -244,12 +246,12 @@ impl Member {
         self.node.propose(clock, waiting, &mut self.output);
     }
 
-    /// Hands leadership over, if it is this one's.
+    /// Transfers leadership if this member is the leader.
     pub fn transfer(&mut self, to: u64) {
         self.node.transfer(Some(to));
     }
 
-    /// Asks for barriers.
+    /// Requests one read barrier for each number.
     pub fn read(&mut self, numbers: impl IntoIterator<Item = u64>) {
         let mut readers = Vec::new();
         for number in numbers {
@@ -260,11 +262,11 @@ impl Member {
         self.node.read(readers);
     }
 
-    /// Does everything that is ready.
+    /// Processes all pending work.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError`]: the replica stops, and nobody gets an answer.
+    /// [`ReplicaError`]. The replica then stops without responding to any caller.
     pub fn process(&mut self) -> Result<Happened, ReplicaError> {
         if let Some(failed) = self.failed.take() {
             return Err(failed);
@@ -287,7 +289,7 @@ impl Member {
             happened.answers = ready(&mut self.answers);
         }
         for (ended, answer) in output.changes {
-            // Who does not wait any more does not want to know.
+            // The caller may have stopped waiting.
             let _ = ended.send(answer);
         }
         if !output.reads.is_empty() {
@@ -297,7 +299,8 @@ impl Member {
         Ok(happened)
     }
 
-    /// What went out before it was written here: on its way also where the write failed.
+    /// Returns the messages that were sent before the local write. They are in transit even if the
+    /// write failed.
     pub fn sent_early(&mut self) -> Vec<Letter> {
         let mut messages = Vec::new();
         while let Ok(batch) = self.sent_early.try_recv() {
@@ -306,7 +309,7 @@ impl Member {
         self.letters(messages)
     }
 
-    /// As the replica's thread has it: who is alone has nobody to send to.
+    /// Enables early sending unless the member is alone, as the real event loop does.
     fn open_early(&mut self) {
         self.output.early = (!self.node.is_alone()).then(|| self.early.clone());
     }
@@ -326,18 +329,17 @@ impl Member {
         letters
     }
 
-    /// Nothing came for a while: the log is sealed.
+    /// Seals the log, as the event loop does when idle.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError`]: the replica stops.
+    /// [`ReplicaError`]. The replica then stops.
     pub fn seal(&mut self) -> Result<(), ReplicaError> {
         if self.node.wants_seal() { self.node.seal() } else { Ok(()) }
     }
 
-    /// Begins one thing that is due for image, snapshots and old segments, or ends the one
-    /// that it began: much may happen in between, as with the keeper's thread. Whether there
-    /// is something to end now.
+    /// Starts the next checkpointer job, or finishes the current one. Other events may occur in
+    /// between, as with the real thread. Returns true if a job is in progress.
     pub fn keep(&mut self, clock_ms: u64) -> bool {
         match self.job.take() {
             Some(job) => self.node.kept(self.keeper.run(job)),
@@ -346,40 +348,40 @@ impl Member {
         self.job.is_some()
     }
 
-    /// The state.
     pub const fn state(&self) -> &State {
         self.node.state()
     }
 
-    /// Index of the last applied entry.
+    /// Returns the index of the last applied entry.
     pub const fn applied(&self) -> u64 {
         self.node.applied().index
     }
 
-    /// The term, and the member that leads it as far as this one knows.
+    /// Returns the current term and the leader known to this member.
     pub fn standing(&self) -> (u64, Option<u64>) {
         let standing = self.node.standing();
         (standing.term, standing.leader)
     }
 
-    /// The term in which it leads, with everything before it applied, as far as it knows.
+    /// Returns the term in which this member is the leader and has applied all earlier entries. The
+    /// member may have been deposed without noticing.
     pub fn leads(&self) -> Option<u64> {
         let standing = self.node.standing();
         standing.leads.then_some(standing.term)
     }
 
-    /// Whether it takes itself for the leader.
+    /// Whether the member's Raft role is leader.
     pub fn is_leader(&mut self) -> bool {
         self.node.raw().raft.state == StateRole::Leader
     }
 
-    /// Whether its disk is nearly full, so that it had better not lead.
+    /// Sets whether the member's disk is nearly full, which bars it from leading.
     pub fn bar_disk(&mut self, full: bool) {
         self.node.bar(Bar::Disk, full && !self.node.is_alone());
     }
 
-    /// Raft draws a new timeout whenever it resets its elections; from the seed, so that it
-    /// is replayed.
+    /// Replaces Raft's random election timeout with one derived from the seed, so that runs are
+    /// reproducible.
     fn draw_election(&mut self) {
         let mixed = (self.seed
             ^ self.ticks.wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -391,8 +393,7 @@ impl Member {
 }
 
 impl Node {
-    /// The election timeout in ticks, where Raft has just drawn a new one: at random, which
-    /// nobody could repeat.
+    /// Overrides the election timeout, in ticks, if Raft has just drawn a new random one.
     pub(crate) fn set_election_timeout(&mut self, ticks: usize) {
         let raft = &mut self.raw().raft;
         if raft.election_elapsed == 0 {
@@ -401,14 +402,14 @@ impl Node {
     }
 }
 
-/// Enough for what a start draws.
+/// Returns deterministic bytes in place of the random bytes that startup needs.
 fn random(seed: u64) -> [u8; 32] {
     let mut bytes = [7; 32];
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
     bytes
 }
 
-/// Takes what has been answered out of the line.
+/// Removes and returns the completed responses in `line`.
 fn ready<T>(line: &mut VecDeque<(u64, oneshot::Receiver<T>)>) -> Vec<(u64, T)> {
     let mut ready = Vec::new();
     line.retain_mut(|(number, answer)| match answer.try_recv() {

@@ -1,10 +1,10 @@
-//! Raft logs through slog; this hands it on to tracing.
+//! Forwards the Raft library's `slog` records to `tracing`.
 
 use std::fmt::Write as _;
 
 use slog::{Drain, KV, Key, Level, Logger, OwnedKVList, Record, Serializer};
 
-/// A logger whose records become events of the target `raft`.
+/// Returns a logger that emits `tracing` events with the target `raft`.
 pub(crate) fn logger() -> Logger {
     Logger::root(Tracing, slog::o!())
 }
@@ -18,7 +18,8 @@ impl Drain for Tracing {
 
     fn log(&self, record: &Record<'_>, _: &OwnedKVList) -> Result<(), slog::Never> {
         match record.level() {
-            // Raft's own errors are ours to judge: a person must not look at each.
+            // Lower each level by one step. The replica handles Raft's errors itself, so they need
+            // no operator attention.
             Level::Critical => tracing::error!(target: "raft", "{}", text(record)),
             Level::Error | Level::Warning => tracing::warn!(target: "raft", "{}", text(record)),
             Level::Info | Level::Debug => {
@@ -34,7 +35,7 @@ impl Drain for Tracing {
 
 fn text(record: &Record<'_>) -> String {
     let mut text = Text(record.msg().to_string());
-    // Only memory is written to.
+    // Writing to a string cannot fail.
     let _ = record.kv().serialize(record, &mut text);
     text.0
 }

@@ -1,9 +1,11 @@
-//! Snapshots: the whole state in a file, so that the log before it can go.
+//! Snapshot files, which hold the whole state so that the log before them can be deleted.
 //!
-//! A file is a magic, then chunks, each `length u32 | BLAKE3 of what follows | zstd`,
-//! and at the end a chunk of length zero with the digest of all digests. The first
-//! chunk holds the [`Header`], the others rows. It counts only after it was
-//! written, renamed, synced, read back and compared with the state it was made of.
+//! A file starts with a magic number, followed by chunks of the form
+//! `length u32 | BLAKE3 of the payload | zstd payload`. The first chunk holds the [`Header`], and
+//! the others hold rows. A final chunk of length zero holds the digest of all chunk digests.
+//!
+//! A snapshot is relied on only after it has been written, renamed, synced, read back and compared
+//! with the original state.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,16 +20,17 @@ use super::wal::Position;
 
 const MAGIC: &[u8; 8] = b"STSNAP\x00\x01";
 
-/// Bytes of rows after which a chunk is closed.
+/// A chunk is closed once its rows reach this size.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Largest chunk, bytes, compressed or not: one row of any size we know fits on top.
+/// Maximum chunk size, compressed or uncompressed. It leaves space for the largest possible row on
+/// top of `CHUNK_BYTES`.
 const CHUNK_BYTES_MAX: usize = 4 << 20;
 
-/// zstd's level: the disk is slower than this.
+/// At this level, compression is still faster than the disk.
 const LEVEL: i32 = 1;
 
-/// Why a snapshot is none.
+/// An error in reading or writing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error(transparent)]
@@ -42,24 +45,24 @@ pub enum SnapshotError {
     ChunkTooLarge(usize),
 }
 
-/// What a snapshot, or the image, is of.
+/// The log position, membership and hash chain that a snapshot or state image corresponds to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub at: Position,
     pub membership: Membership,
     pub chain: [u8; 32],
-    /// The newest feature level that those versions know which made the chain, if all knew
-    /// the same; else 0. Others may have hashed other bytes.
+    /// The highest feature level supported by the versions that computed `chain`, or 0 if those
+    /// versions differed. Versions with different levels may hash different bytes.
     pub hashed_by: u32,
 }
 
 record! { Header { at, membership, chain, hashed_by } }
 
-/// Writes a snapshot of `state`, reads it back and compares.
+/// Writes a snapshot of `state`, and verifies it by reading it back.
 ///
 /// # Errors
 ///
-/// [`SnapshotError`]; nothing counts then, and the next try begins anew.
+/// [`SnapshotError`]. The caller must not rely on the snapshot, and a retry starts from scratch.
 pub(crate) fn write(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -89,7 +92,8 @@ pub(crate) fn write(
     Ok(path)
 }
 
-/// Reads a snapshot and builds its state. It may come from the page cache: no other is given up for it by that.
+/// Reads a snapshot and builds its state. The data may come from the page cache, which is safe
+/// because loading never causes another copy to be deleted.
 ///
 /// # Errors
 ///
@@ -107,7 +111,7 @@ pub(crate) fn load(vfs: &dyn Vfs, path: &Path) -> Result<(Header, State), Snapsh
     Ok((header, state))
 }
 
-/// The snapshots in a directory, newest first. They may be damaged.
+/// Lists the snapshots in `dir`, newest first, without verifying them.
 ///
 /// # Errors
 ///
@@ -120,14 +124,14 @@ pub(crate) fn list(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<(Position, PathBuf)>
     Ok(found)
 }
 
-/// Where a snapshot is put that came from another replica, whole and checked, until the
-/// log has gone over to it.
+/// Returns the path at which a verified snapshot from another replica waits until the log restarts
+/// at its position.
 pub(crate) fn staged_path(dir: &Path, at: Position) -> PathBuf {
     dir.join(name_of(at)).with_extension("staged")
 }
 
-/// Checks a file that came from another replica and is synced, and stages it: a start
-/// takes it for a snapshot only if the log begins with it.
+/// Verifies a received, synced snapshot file and renames it to its staged path. Startup uses a
+/// staged snapshot only if the log starts at its position.
 ///
 /// # Errors
 ///
@@ -148,19 +152,20 @@ pub(crate) fn stage(
     Ok((header, state))
 }
 
-/// Makes the staged snapshot of `at` count, which the log begins with now.
+/// Turns the staged snapshot at `at` into a regular snapshot. The log must already start at that
+/// position.
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Io`]; a start does it again.
+/// [`SnapshotError::Io`]. The next startup repeats the operation.
 pub(crate) fn adopt(vfs: &dyn Vfs, dir: &Path, at: Position) -> Result<(), SnapshotError> {
     let staged = staged_path(dir, at);
     vfs.rename(&staged, &dir.join(name_of(at))).map_err(io_error("rename", &staged))?;
     Ok(vfs.sync_dir(dir).map_err(io_error("sync", dir))?)
 }
 
-/// After a start: makes the staged snapshot count that the log begins with, and removes
-/// the others, and what came in by halves.
+/// Cleans up at startup. Adopts the staged snapshot at which the log starts, and removes all other
+/// staged or partly received snapshots.
 ///
 /// # Errors
 ///
@@ -178,23 +183,24 @@ pub(crate) fn settle(vfs: &dyn Vfs, dir: &Path, base: Position) -> Result<(), Sn
     Ok(())
 }
 
-/// The file of the snapshot at this index.
+/// Returns the path of the snapshot at `index`.
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Io`]; there is none, or not any more.
+/// [`SnapshotError::Io`] if no such snapshot exists.
 pub(crate) fn find(vfs: &dyn Vfs, dir: &Path, index: u64) -> Result<PathBuf, SnapshotError> {
     let found = list(vfs, dir)?.into_iter().find(|(at, _)| at.index == index);
     let missing = || io_error("find", dir)(io::ErrorKind::NotFound.into()).into();
     found.map(|(_, path)| path).ok_or_else(missing)
 }
 
-/// Ends the name of a snapshot that is coming in.
+/// File name suffix of a snapshot that is being received.
 pub(crate) const INCOMING: &str = ".incoming";
 
-/// Removes all snapshots but that of `newest`, which was just made, and one before it; and
-/// what was never finished. The log has to reach back to the older one, which is returned, so
-/// that one that rots is no loss. So it is read first: one that rotted already is none.
+/// Removes unfinished files, and all old snapshots except the latest intact one before `newest`.
+///
+/// Returns the position of that older snapshot, which is verified first. The log must be kept back
+/// to this position, so that corruption of either snapshot loses no data.
 ///
 /// # Errors
 ///
@@ -206,7 +212,7 @@ pub(crate) fn prune(
 ) -> Result<Option<Position>, SnapshotError> {
     let mut older = None;
     for (at, path) in list(vfs, dir)? {
-        // One that came from another replica meanwhile is newer.
+        // Keep any newer snapshot that was received from another replica in the meantime.
         if at.index >= newest.index {
             continue;
         }
@@ -216,7 +222,7 @@ pub(crate) fn prune(
                     older = Some(at);
                     continue;
                 }
-                // It may be whole, and may be read the next time.
+                // The file may be intact and readable later, so keep it.
                 Err(error @ SnapshotError::Io(_)) => {
                     tracing::warn!(
                         path = %path.display(), %error,
@@ -242,7 +248,7 @@ pub(crate) fn prune(
     Ok(older)
 }
 
-/// Reads a snapshot from the disk, and no more.
+/// Verifies a snapshot's checksums by reading it from the disk, without building its state.
 ///
 /// # Errors
 ///
@@ -252,7 +258,7 @@ pub(crate) fn check(vfs: &dyn Vfs, path: &Path) -> Result<(), SnapshotError> {
     read(vfs, path, &mut |_, _| true).map(drop)
 }
 
-/// Compares the file with the state, row by row.
+/// Compares the file on disk with the state, row by row.
 fn verify(vfs: &dyn Vfs, path: &Path, header: &Header, state: &State) -> Result<(), SnapshotError> {
     forget_cache(vfs, path)?;
     let mut rows = state.rows();
@@ -265,13 +271,13 @@ fn verify(vfs: &dyn Vfs, path: &Path, header: &Header, state: &State) -> Result<
     Ok(())
 }
 
-/// What the page cache says proves nothing about the disk.
+/// Evicts the file from the page cache, so that the next read tests the disk.
 fn forget_cache(vfs: &dyn Vfs, path: &Path) -> Result<(), SnapshotError> {
     vfs.open(path).map_err(io_error("open", path))?.forget_cache();
     Ok(())
 }
 
-/// Shows every row, until `each` says no.
+/// Calls `each` for every row. Fails if `each` returns false.
 fn read(
     vfs: &dyn Vfs,
     path: &Path,
@@ -341,7 +347,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Bytes in front of a chunk.
+/// Size of a chunk's header: its length and digest.
 const CHUNK_HEAD_BYTES: usize = 4 + 32;
 
 struct Source<'a> {
@@ -352,7 +358,7 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// The next chunk, unpacked; `None` at the end.
+    /// Returns the next decompressed chunk, or `None` after the final chunk.
     fn chunk(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
         let head = self.take(CHUNK_HEAD_BYTES)?;
         let (len, digest) = head.split_at(4);

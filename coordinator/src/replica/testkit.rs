@@ -1,5 +1,5 @@
-//! A replica without threads and clocks, on any file system: the real log, the real
-//! node and the real keeper, driven step by step. For the crash tests.
+//! A single replica for crash tests. It runs the real log, node and checkpointer step by step, on
+//! any file system and without threads or clocks.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,21 +19,21 @@ use super::node::{Cadence, Node, Output, ReplicaError};
 use super::open::{Opened, Place, StartError, open};
 use super::vfs::Vfs;
 
-/// What a proposal was answered.
+/// The outcome of a proposal.
 pub type Answer = Result<Vec<Effect>, ProposeError>;
 
-/// How a replica without threads is laid out.
+/// The storage settings of a test replica.
 #[derive(Clone, Debug)]
 pub struct Layout {
     pub vfs: Arc<dyn Vfs>,
     pub dir: PathBuf,
     pub segment_bytes: u64,
-    /// Payload of one frame before it is split, bytes.
+    /// The payload size at which a write is split into another frame.
     pub frame_bytes: usize,
     pub cadence: Cadence,
 }
 
-/// A replica without threads.
+/// A replica that runs without threads.
 #[derive(Debug)]
 pub struct StepReplica {
     node: Node,
@@ -42,7 +42,7 @@ pub struct StepReplica {
 }
 
 impl StepReplica {
-    /// Opens the directory, or makes it; leads when this returns.
+    /// Opens or creates the directory. The replica is the leader when this returns.
     ///
     /// # Errors
     ///
@@ -63,12 +63,12 @@ impl StepReplica {
         Ok(Self { node, keeper, clock_ms: 0 })
     }
 
-    /// Proposes each wave as an entry of its own, and answers when all are durable and
-    /// applied. The answers are in the order of the proposals.
+    /// Proposes each batch as one log entry, and returns once all are durable and applied. The
+    /// outcomes are in the order of the proposals.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError`]: the replica is dead, and the outcome of all unknown.
+    /// [`ReplicaError`]. The replica is then unusable, and all outcomes are unknown.
     pub fn propose(&mut self, waves: &[Vec<Proposal>]) -> Result<Vec<Answer>, ReplicaError> {
         let mut answers = Vec::new();
         let mut output = Output::default();
@@ -90,16 +90,16 @@ impl StepReplica {
         Ok(answers.iter_mut().map(|answer| answer.try_recv().unwrap_or_else(unknown)).collect())
     }
 
-    /// Nothing came for a while: the log is sealed.
+    /// Seals the log, as the event loop does when idle.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError`]: the replica is dead.
+    /// [`ReplicaError`]. The replica is then unusable.
     pub fn idle(&mut self) -> Result<(), ReplicaError> {
         self.node.seal()
     }
 
-    /// Does what is due for image, snapshots and old segments.
+    /// Runs all due checkpointer jobs.
     pub fn keep(&mut self) {
         while let Some(job) = self.node.due(self.clock_ms) {
             let kept = self.keeper.run(job);
@@ -107,7 +107,6 @@ impl StepReplica {
         }
     }
 
-    /// The state.
     pub const fn state(&self) -> &State {
         self.node.state()
     }

@@ -1,4 +1,5 @@
-//! The replica with its threads, on a real disk.
+//! Tests a single replica with its real threads and disk: durability, notices, compaction,
+//! divergence and feature levels.
 
 mod group;
 #[cfg(feature = "testkit")]
@@ -21,7 +22,7 @@ use super::{
     Started,
 };
 
-/// What a version after this one knows.
+/// A feature level that only a future version supports.
 const NEXT_LEVEL: u32 = FEATURE_LEVEL + 1;
 
 #[tokio::test]
@@ -49,7 +50,7 @@ async fn one_that_starts_often_has_a_snapshot_of_each_start_in_place_of_an_image
     for life in 0..4 {
         let mut options = Options::embedded(dir.path().to_owned());
         (options.segment_bytes, options.cadence.checkpoint_entries) = (4 << 10, 5);
-        // An earlier version has left one.
+        // The first start acts as an earlier version that wrote an image.
         options.keeps_image |= life == 0;
         let Started { replica, thread, .. } = Replica::start(options).unwrap();
         replica.read_barrier().await.unwrap();
@@ -72,7 +73,7 @@ async fn an_answer_comes_after_the_view_that_holds_it() {
     let agent = register(&replica, "one").await;
     assert!(replica.view().agent(agent).is_some());
     assert_eq!(*changes.borrow(), replica.view().version());
-    // A new leader begins with what is outstanding, then hears of effects.
+    // A new leader sends `Resync` first, and effects afterwards.
     assert_eq!(notices.recv().await, Some(Notice::Resync));
     assert!(matches!(notices.recv().await, Some(Notice::Effects(_))));
     stop(&replica, thread).await;
@@ -134,7 +135,7 @@ async fn image_snapshots_and_segments_follow_the_log() {
 fn a_replica_that_differs_from_the_leader_stops() {
     let mut replica = on_a_simulated_disk();
     let state = replica.state().clone();
-    // What the leader says of the entry that its first one was.
+    // A chain comparison for the leader's first entry.
     let right = Proposal::CompareChain { index: 2, chain: state.chain() };
     replica.propose(&[vec![right]]).unwrap()[0].as_ref().unwrap();
     let wrong = Proposal::CompareChain { index: 2, chain: [1; 32] };
@@ -160,7 +161,7 @@ async fn an_older_version_does_not_go_on_from_a_later_level() {
     stop(&replica, thread).await;
 
     let why = match Replica::start(options(dir.path())) {
-        // Only the log knows.
+        // The higher level is only in the log, so the error occurs during replay.
         Ok(Started { thread, .. }) => {
             tokio::task::spawn_blocking(|| thread.join()).await.unwrap().unwrap_err().to_string()
         }
@@ -169,8 +170,8 @@ async fn an_older_version_does_not_go_on_from_a_later_level() {
     assert!(why.contains(&format!("the cluster is at feature level {NEXT_LEVEL}")), "{why}");
 }
 
-/// The version that was tried and taken back may have hashed other bytes: what its chain
-/// holds says nothing, until the chain begins anew.
+/// A newer version that was rolled back may have hashed different bytes. Chain comparisons are
+/// therefore skipped until the chain restarts.
 #[tokio::test]
 async fn a_version_that_was_taken_back_is_not_held_against_the_replica() {
     let dir = tempfile::tempdir().unwrap();
@@ -187,7 +188,8 @@ async fn a_version_that_was_taken_back_is_not_held_against_the_replica() {
     changes.wait_for(|_| replica.view().feature_level() == FEATURE_LEVEL).await.unwrap();
     stop(&replica, thread).await;
 
-    // It ends before it could say that it is a later one. What it applied is in its image.
+    // The newer version stops before recording its level, but its image includes the entries that
+    // it applied.
     let now = options(dir.path());
     let cadence = Cadence { checkpoint_entries: 1, ..now.cadence };
     let Started { replica, thread, .. } =

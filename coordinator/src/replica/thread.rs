@@ -1,5 +1,6 @@
-//! The thread that owns the node: it gathers a wave, lets the node work, and tells
-//! everybody. Nothing but the disk makes it wait while there is work.
+//! The replica's event loop, on the thread that owns the node. Each round collects a batch of
+//! inputs, lets the node process them, and publishes the results. While work is pending, the thread
+//! blocks only on the disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,47 +25,47 @@ use super::node::{
 use super::reads::Reader_;
 use super::{Notice, ProposeError};
 
-/// Most proposals in one entry.
+/// Maximum number of proposals in one log entry.
 const WAVE_PROPOSALS_MAX: usize = 1024;
 
-/// Bytes of proposals after which an entry is closed; one more proposal may fit in.
+/// A batch is closed once its proposals reach this size, so the last proposal may exceed it.
 const WAVE_BYTES_MAX: usize = 1 << 20;
 
-/// Most messages of other members that are heard in one round.
+/// Maximum number of cluster commands, such as peer messages, in one round.
 const WAVE_ORDERS_MAX: usize = 1024;
 
-/// How long the log is idle before its last write is sealed.
+/// How long the log must be idle before its last write is sealed.
 const SEAL_AFTER: Duration = Duration::from_millis(50);
 
-/// How long a leader that stops waits for another one.
+/// How long a leader that is shutting down waits for its successor.
 const HAND_OVER: Duration = Duration::from_secs(1);
 
-/// How often a consumer of notices that fell behind is looked at again.
+/// How often to retry a `Resync` notice while the consumer's queue is full.
 const RESYNC_PERIOD: Duration = Duration::from_millis(5);
 
-/// Longest sleep of a member of a group of one.
+/// Maximum sleep between rounds. Only a single replica, which needs no ticks, sleeps this long.
 const SLEEP_MAX: Duration = Duration::from_secs(60);
 
-/// Most ticks that are caught up after a stall: fewer than an election takes, so
-/// that a slow disk does not look like a dead leader.
+/// Maximum number of missed ticks that are replayed after a stall. It is below the election
+/// timeout, so that a slow local disk does not look like a failed leader.
 const TICKS_CAUGHT_UP_MAX: u32 = 4;
 
-/// What the thread is told.
+/// An input to the event loop.
 #[derive(Debug)]
 pub(crate) enum Input {
     Propose(Vec<u8>, Waiter),
-    /// A read, and whether only this replica's own leadership will do.
+    /// A read barrier, and whether it requires this replica to be the leader.
     Read(Reader_, bool),
     Kept(Box<Kept>),
     Group(Box<Order>),
-    /// Look at the stop flag.
+    /// Wakes the loop so that it checks the stop flag.
     Wake,
 }
 
-// Each start writes to all places of its queue.
+// Keep `Input` small, because startup initializes every slot of the input queue.
 const _: () = assert!(size_of::<Input>() <= 48);
 
-/// What concerns the group.
+/// A command that concerns the cluster: a peer message, a transport report or an operation.
 #[derive(Debug)]
 pub(crate) enum Order {
     Step(Message),
@@ -79,38 +80,38 @@ pub(crate) enum Order {
     Status(oneshot::Sender<GroupStatus>),
 }
 
-/// What others see of the group.
+/// The channels through which the event loop publishes cluster information.
 #[derive(Debug)]
 pub(crate) struct GroupView {
     pub(crate) standing: watch::Sender<Standing>,
     pub(crate) membership: watch::Sender<Arc<Membership>>,
-    /// Messages to other members, a batch a round.
+    /// Raft messages for other members, one batch per round.
     pub(crate) outbound: mpsc::Sender<Vec<Message>>,
 }
 
-/// Everything that the thread owns.
+/// The state of the event loop.
 #[derive(Debug)]
 pub(crate) struct Thread {
     pub(crate) node: Node,
     pub(crate) input: Receiver<Input>,
     pub(crate) stop: Arc<AtomicBool>,
-    /// Counts what it has done.
+    /// The number of completed rounds, which the watchdog monitors.
     pub(crate) rounds: Arc<AtomicU64>,
     pub(crate) view: Arc<ArcSwap<State>>,
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) notices: mpsc::Sender<Notice>,
     pub(crate) group: GroupView,
-    /// `None` once the replica stops.
+    /// The checkpointer's job queue. `None` once the replica is stopping.
     pub(crate) jobs: Option<SyncSender<Job>>,
     pub(crate) keeper: Option<JoinHandle<()>>,
-    /// The consumer of notices missed some, or has to begin.
+    /// True while a `Resync` notice still has to be delivered.
     pub(crate) resync: bool,
-    /// Stamped by the leader into entries.
+    /// The source of the leader's entry timestamps.
     pub(crate) clock: Clock,
     pub(crate) started: Instant,
     pub(crate) ticks: u64,
     pub(crate) wrote: Instant,
-    /// Held as long as files may be written.
+    /// Held for as long as the thread may write files.
     pub(crate) _lock: DirLock,
 }
 
@@ -124,13 +125,14 @@ struct Wave {
 }
 
 impl Thread {
-    /// Runs until it is stopped or something fails.
+    /// Runs until the replica is stopped or fails.
     pub(crate) fn run(mut self) -> Result<(), ReplicaError> {
         let outcome = self.serve();
         if let Err(error) = &outcome {
             tracing::error!(error = %in_one_line(error), "the Raft replica is stopping");
         }
-        // In this order: the keeper may wait for room in the queue of inputs.
+        // Close the input queue before joining, because the checkpointer may be blocked on sending
+        // to it.
         self.jobs = None;
         let (_, closed) = std::sync::mpsc::sync_channel(1);
         drop(std::mem::replace(&mut self.input, closed));
@@ -144,7 +146,7 @@ impl Thread {
     }
 
     fn serve(&mut self) -> Result<(), ReplicaError> {
-        // The election of a single voter, and what the log holds.
+        // The first round elects a sole voter and replays the log.
         self.round(Wave::default())?;
         loop {
             self.rounds.fetch_add(1, Ordering::Relaxed);
@@ -156,7 +158,8 @@ impl Thread {
         }
     }
 
-    /// Whoever leads hands over first, so that nobody has to wait for an election.
+    /// Shuts down. A leader first transfers leadership, which spares the cluster an election
+    /// timeout.
     fn finish(&mut self, mut wave: Wave) -> Result<(), ReplicaError> {
         let until = Instant::now() + HAND_OVER;
         loop {
@@ -175,7 +178,7 @@ impl Thread {
         self.node.seal()
     }
 
-    /// Waits for something to do, and takes what else is there.
+    /// Waits for an input, and then collects further queued inputs up to the batch limits.
     fn gather(&mut self) -> Wave {
         let mut wave = Wave::default();
         let mut bytes = 0;
@@ -210,7 +213,7 @@ impl Thread {
         match self.input.recv_timeout(self.patience()) {
             Ok(input) => Some(input),
             Err(RecvTimeoutError::Timeout) => None,
-            // Every handle is gone, so nobody will ever ask for anything.
+            // All handles were dropped, so no further input can arrive.
             Err(RecvTimeoutError::Disconnected) => {
                 self.stop.store(true, Ordering::Release);
                 None
@@ -218,7 +221,7 @@ impl Thread {
         }
     }
 
-    /// How long nothing needs to be done unless something comes in.
+    /// Returns how long the loop may sleep if no input arrives.
     fn patience(&self) -> Duration {
         let mut patience = SLEEP_MAX;
         if !self.node.is_timeless() {
@@ -248,7 +251,7 @@ impl Thread {
             self.obey(order, &mut output)?;
         }
         if let Some(proposal) = self.node.own_proposal() {
-            // Nobody waits for its outcome.
+            // No caller waits for this proposal's outcome.
             wave.proposals.push((proposal.to_bytes(), oneshot::channel().0));
         }
         let wrote = !wave.proposals.is_empty();
@@ -288,7 +291,7 @@ impl Thread {
             Order::Bar(why, barred) => self.node.bar(why, barred),
             Order::Change(change, ended) => self.node.change_members(&change, ended, output),
             Order::Status(asker) => {
-                // Who does not wait any more does not want to know.
+                // The caller may have stopped waiting.
                 let _ = asker.send(self.node.status());
             }
         }
@@ -307,17 +310,18 @@ impl Thread {
         self.ticks = due;
     }
 
-    /// Publishes the state first: whoever gets an answer must find it there.
+    /// Publishes a round's results. The state is published before any response, so a caller always
+    /// finds its own write.
     fn tell(&mut self, output: Output) {
         self.send(output.messages);
-        // The one before is freed when all have their answers.
+        // Free the previous state only after all responses have been sent.
         let _before = output.applied.then(|| self.view.swap(Arc::new(self.node.state().clone())));
         if output.applied {
             let version = self.node.state().version();
             self.changes.send_if_modified(|last| std::mem::replace(last, version) != version);
         }
         for (waiter, answer) in output.answers {
-            // Who does not wait any more does not want to know.
+            // The caller may have stopped waiting.
             let _ = waiter.send(answer);
         }
         for (reader, answer) in output.reads {
@@ -339,7 +343,8 @@ impl Thread {
         }
     }
 
-    /// Raft says again what does not arrive, so nothing waits for room.
+    /// Queues Raft messages without blocking. If the queue is full, they are dropped and Raft
+    /// resends them.
     fn send(&mut self, messages: Vec<Message>) {
         if messages.is_empty() {
             return;
@@ -354,7 +359,8 @@ impl Thread {
         }
     }
 
-    /// Sends a notice; whether there was no room for it. A consumer that is gone needs none.
+    /// Sends a notice, and returns true if the queue was full. A closed channel does not count as
+    /// full.
     fn is_full(&self, notice: Notice) -> bool {
         matches!(self.notices.try_send(notice), Err(mpsc::error::TrySendError::Full(_)))
     }
@@ -380,7 +386,7 @@ impl Thread {
     }
 }
 
-/// Serves the thread's slow jobs until it has no more.
+/// Runs the checkpointer's jobs until the job queue closes.
 pub(crate) fn keep(mut keeper: Keeper, jobs: &Receiver<Job>, done: &SyncSender<Input>) {
     while let Ok(job) = jobs.recv() {
         if done.send(Input::Kept(Box::new(keeper.run(job)))).is_err() {

@@ -1,5 +1,5 @@
-//! The file system as the log and the snapshots see it: as little as they need,
-//! so that the fault-injecting twin ([`super::sim_fs`]) can stand in for it.
+//! The minimal file system interface that the log and the snapshots need, so that tests can
+//! substitute the fault-injecting `SimFs`.
 
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
@@ -8,62 +8,62 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::SystemTime;
 
-/// Directories and names. A name is durable only after [`Vfs::sync_dir`] of its directory.
+/// Directory operations. A change to a directory is durable only after [`Vfs::sync_dir`].
 pub trait Vfs: Debug + Send + Sync {
-    /// Makes an empty file for reading and writing; empties one that is there.
+    /// Creates or truncates a file, and opens it for reading and writing.
     ///
     /// # Errors
     ///
-    /// Whatever the operating system says. The same holds for all of this trait.
+    /// Any operating system error, as for all methods of this trait.
     fn create(&self, path: &Path) -> io::Result<Box<dyn VfsFile>>;
 
-    /// Opens a file that is there, for reading and writing.
+    /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Box<dyn VfsFile>>;
 
-    /// The names in a directory, sorted.
+    /// Returns the sorted names in a directory.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Makes a directory and its parents, durable with their names; one that is
-    /// there is fine.
+    /// Durably creates a directory and its parents. An existing directory is not an error.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Gives a file another name in the same directory, replacing what has that name.
+    /// Renames a file within its directory, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file's name.
+    /// Unlinks a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes the directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// What tells the file from a copy that took its place, if the file system can say.
+    /// Returns the file's inode number and creation time, which distinguish the file from a copy.
+    /// `None` if the file system does not provide them.
     fn born(&self, path: &Path) -> Option<(u64, u64)>;
 }
 
-/// An open file. What was written is durable only after a sync that succeeded;
-/// a sync that failed must not be tried again, since the kernel may have marked
-/// the lost pages clean.
+/// An open file. Writes are durable only after a successful sync. A failed sync must not be
+/// retried, because the kernel may have marked the lost pages clean.
 pub trait VfsFile: Debug + Send {
-    /// Length in bytes.
+    /// Returns the length in bytes.
     ///
     /// # Errors
     ///
-    /// Whatever the operating system says. The same holds for all of this trait.
+    /// Any operating system error, as for all methods of this trait.
     fn size(&self) -> io::Result<u64>;
 
-    /// Reads up to `buffer.len()` bytes; fewer only at the end of the file.
+    /// Fills `buffer` from `offset`. Reads fewer bytes only at the end of the file.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes all bytes.
+    /// Writes all of `bytes` at `offset`.
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// fdatasync.
+    /// Syncs the file's data, like `fdatasync`.
     fn sync_data(&mut self) -> io::Result<()>;
 
-    /// fsync: the length as well.
+    /// Syncs the file's data and metadata, like `fsync`.
     fn sync_all(&mut self) -> io::Result<()>;
 
-    /// Lets go of cached pages, so that the next read comes from the disk. A hint.
+    /// Advises the kernel to drop the file's cached pages, so that the next read comes from the
+    /// disk.
     fn forget_cache(&self) {}
 }
 
@@ -71,7 +71,7 @@ pub trait VfsFile: Debug + Send {
 ///
 /// # Errors
 ///
-/// Whatever the operating system says.
+/// Any operating system error.
 pub fn read_all(file: &dyn VfsFile) -> io::Result<Vec<u8>> {
     let size = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; size];
@@ -80,7 +80,7 @@ pub fn read_all(file: &dyn VfsFile) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The operating system's files.
+/// The real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealFs;
 
@@ -98,7 +98,7 @@ impl Vfs for RealFs {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(dir)? {
-            // A name that is not UTF-8 is none of ours.
+            // The replica never creates names that are not UTF-8.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -167,7 +167,7 @@ impl VfsFile for RealFile {
 
     fn forget_cache(&self) {
         use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-        // Only a hint: what cannot be dropped is read from memory.
+        // This is only advice, so ignore errors.
         let _ = posix_fadvise(&self.0, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP door, and the channel in memory over which it asks the services.
+//! Runs the web server, and connects it to the gRPC services through in-memory channels.
 
 use std::future::Future;
 
@@ -14,16 +14,16 @@ use super::Coordinator;
 use crate::auth::Trust;
 use crate::http::{Door, HttpCertificate};
 
-/// Connections in memory that wait to be accepted.
+/// Maximum number of in-memory connections waiting to be accepted.
 const CONNECTIONS_MAX: usize = 8;
 
 impl Coordinator {
-    /// Serves hooks and the page until `shutdown` resolves or the coordinator stops. Without a certificate it is
-    /// plain text.
+    /// Serves webhooks and the web UI until `shutdown` completes or the coordinator stops. Without
+    /// a certificate, it serves plain HTTP.
     ///
     /// # Errors
     ///
-    /// The settings name no `http_url`, or a part of the coordinator failed.
+    /// `http_url` is not set, or a component of the coordinator fails.
     pub async fn serve_http(
         &self,
         listener: TcpListener,

@@ -1,4 +1,4 @@
-//! The first failure of a background task.
+//! Records the first failure of a background task, which stops the coordinator.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,13 +7,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::watchdog::Hangs;
 
-/// Why a background task ended by itself. A coordinator that has lost one looks healthy
-/// and strands work, so that the first to end ends all.
+/// The first error of a background task. A coordinator with a dead task would look healthy while
+/// leaving work undone, so any task's exit stops the whole coordinator.
 #[derive(Debug, Default)]
 pub(super) struct Failure {
     first: Mutex<Option<anyhow::Error>>,
     pub(super) happened: CancellationToken,
-    /// The replica will not end in time either.
+    /// Set if the Raft replica is hung, so that shutdown does not wait for it.
     pub(super) hangs: AtomicBool,
 }
 
@@ -26,12 +26,12 @@ impl Failure {
         self.happened.cancel();
     }
 
-    /// The first failure; who asks later gets its words.
+    /// Returns the first failure. Later calls get a copy of its message.
     pub(super) fn take(&self) -> anyhow::Error {
         self.take_or("a coordinator component failed")
     }
 
-    /// The same; `otherwise` where nothing has failed.
+    /// Like `take`, but returns the message `otherwise` if nothing has failed.
     pub(super) fn take_or(&self, otherwise: &'static str) -> anyhow::Error {
         let mut kept = self.first.lock();
         let words = kept.as_ref().map(|first| anyhow::anyhow!("{first:#}"));

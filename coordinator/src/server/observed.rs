@@ -1,4 +1,4 @@
-//! What is counted when somebody looks at the coordinator, and whether it can be asked.
+//! The coordinator's readiness check, and the gauges that are computed when metrics are scraped.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use super::Coordinator;
 use crate::observed::observe_certificate;
 use crate::origin;
 
-/// How long its replica may take to say where it is.
+/// Timeout for the readiness check's read barrier.
 const STATUS_MAX: Duration = Duration::from_secs(3);
 
-/// How long a voter may be silent before it counts so.
+/// Time without a message after which a voter counts as unresponsive.
 const SILENT: Duration = Duration::from_secs(5);
 
 impl Coordinator {
-    /// Looks at what can be counted only now.
+    /// Updates the gauges from the current state. Call this before each scrape.
     pub async fn observe(&self) {
         gauge!("steading_coordinator_ready")
             .set(f64::from(u8::from(self.is_ready().await.is_ok())));
@@ -49,7 +49,8 @@ impl Coordinator {
         }
         gauge!("steading_voters").set(voters as f64);
         gauge!("steading_voters_silent").set(silent as f64);
-        // They are there before they are needed: from none to one is no increase.
+        // Initialize the counters to zero, because Prometheus does not count a series' first value
+        // as an increase.
         counter!("steading_preemptions_total").increment(0);
         counter!("steading_farm_retries_total").increment(0);
         counter!("steading_object_store_failures_total").increment(0);
@@ -57,7 +58,9 @@ impl Coordinator {
             counter!("steading_runs_total", "result" => result).increment(0);
         }
         let state = parts.replica.view();
-        // One that its matrix or its project's limit holds back waits for no agent, and strangers ring no bell.
+        // Queue age excludes jobs held back by `max-parallel` or a project's limit, which are not
+        // waiting for an agent. It also excludes untrusted jobs, so that they cannot trigger
+        // alerts.
         let mut free = state.queued().into_iter().filter(|job| {
             !state.is_at_max_parallel(job)
                 && !state.run(job.run).is_some_and(|run| {
@@ -87,14 +90,15 @@ impl Coordinator {
         parts.events.observe();
     }
 
-    /// Whether it may be sent requests.
+    /// Checks whether this coordinator is ready to serve requests.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// The reason why it is not ready.
     pub async fn is_ready(&self) -> Result<(), String> {
         let replica = &self.parts.replica;
-        // Says no where nobody leads, and waits until what the group has is here, too.
+        // The barrier fails if there is no leader, and otherwise waits until this coordinator has
+        // caught up.
         let current = tokio::time::timeout(STATUS_MAX, replica.read_barrier_anywhere()).await;
         match current {
             Ok(Ok(())) => (),
@@ -105,10 +109,11 @@ impl Coordinator {
                 return Err("the coordinator is still catching up, or its disk is slow".to_owned());
             }
         }
-        // Else the next one might be stopped before this one counts.
+        // A replacement is not ready until its predecessor is removed. Otherwise a rolling restart
+        // could stop the next coordinator too early.
         let state = replica.view();
         let place = state.replica(replica.id()).map(|row| &row.endpoint);
-        // Until it is out of Raft's configuration, a majority is wanted with it, too.
+        // A removed coordinator counts towards the quorum until it leaves the Raft membership.
         let counts = |id, removed: bool| !removed || replica.membership().contains(id);
         let old = state.replicas().find(|row| {
             row.id != replica.id() && Some(&row.endpoint) == place && counts(row.id, row.removed)

@@ -1,4 +1,5 @@
-//! What a coordinator is made of, and how its data directory is opened.
+//! Constructs a coordinator's components: opens the data directory and, on the first start, joins a
+//! cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +45,7 @@ use crate::run_watch::RunWatch;
 use crate::sessions::Sessions;
 use crate::shares::Shares;
 
-/// What more than one service or task uses.
+/// The components that several services or background tasks share.
 #[derive(Clone, Debug)]
 pub(super) struct Parts {
     pub(super) replica: Replica,
@@ -68,7 +69,8 @@ pub(super) struct Parts {
     pub(super) shares: Arc<Shares>,
     pub(super) readers: Readers,
     pub(super) budget: Budget,
-    /// The other coordinators; none where nobody could reach this one.
+    /// Connections to the other coordinators. `None` if this coordinator has no address for them to
+    /// reach.
     pub(super) peers: Option<Arc<Peers>>,
     pub(super) secured: Secured,
     pub(super) connections: Arc<Connections>,
@@ -89,15 +91,15 @@ impl Parts {
         Deleter { collector: self.collector.clone(), logs: Arc::clone(&self.logs) }
     }
 
-    /// Lets blobs go that nobody needs, where this store is the only one that has them. Not
-    /// before the state can tell.
+    /// Enables eviction of unreferenced blobs if there is no object store. Call it only once the
+    /// state is loaded, because the state determines which blobs are referenced.
     pub(super) async fn bound_store(&self, bytes_max: u64) -> anyhow::Result<()> {
         if self.documents.front().origin().is_some() {
             return Ok(());
         }
         let (store, bytes_max) =
             (self.documents.front().store().clone(), self.disk.bound_of_store(bytes_max));
-        // Weak: they hold the store.
+        // Use a weak reference to avoid a cycle, because the documents own the store.
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
         let named = Box::new(move || needed::in_own_store(&replica, &documents, bytes_max));
         let bounded = blocking(move || store.bound(bytes_max, named));
@@ -105,7 +107,7 @@ impl Parts {
     }
 }
 
-/// Blocks.
+/// Opens the data directory and constructs all components. Blocks on I/O.
 pub(super) fn open(
     config: &Config,
     joined: Option<Joined>,
@@ -115,16 +117,18 @@ pub(super) fn open(
     let disk = Disk::new(dir, config.disk_low_bytes, config.ballast_bytes);
     disk.make_room_to_start();
     let origin = config.object_store.as_ref().map(ObjectStore::open).transpose()?;
-    // In front of an origin it is a copy, and whatever is read from it is hashed.
+    // With an object store, the local store is only a cache. It need not be durable, because reads
+    // verify their digests.
     let durable = origin.is_none();
-    // Of an origin nothing goes before it is known what must stay.
+    // A store that holds the only copy evicts nothing until `bound_store` supplies the GC roots.
     let bytes_max = if durable { u64::MAX } else { disk.bound_of_store(config.store_bytes_max) };
     let options = StoreOptions { bytes_max, durable };
     let store = Store::open(&dir.join("cas"), options).context("cannot open the blob store")?;
-    // A copy makes room by itself, and what is read passes through it.
+    // A cache needs no reserve of free space. It evicts blobs itself, and reads from the object
+    // store must pass through it.
     store.leave_free(if durable { disk.left_by_blobs() } else { 0 });
     let actions = ActionCache::open(&store).context("cannot open the action cache")?;
-    // Mostly there is none.
+    // Only `stead run` has an agent that receives the store.
     let _ = agent.send(store.clone());
     let front = Front::new(store, actions.clone(), origin);
     let pins = Pins::open(&front, dir).context("cannot open the store of pinned action commits")?;
@@ -218,10 +222,12 @@ fn events(config: &Config, farm: &Farm, logs: &Arc<Logs>, costs: &CostsService) 
     }
 }
 
-/// Joins the group that an empty directory is told to join.
+/// Joins a cluster if the data directory is new and the configuration requests it. Returns `None`
+/// for an existing member or a new farm's founder.
 pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
     let is_member = is_member(&config.data_dir);
-    // No error: a survivor is started as before, with a token of the farm that was lost, and its maker may have left.
+    // Only warn. After a recovery, a surviving coordinator is started with the lost farm's token,
+    // whose issuer may be gone.
     if is_member
         && let Some(Ok(token)) = config.join_token.as_deref().map(str::parse::<JoinToken>)
         && IdentityFiles::read(&config.data_dir.join(IDENTITY_DIR))
@@ -268,7 +274,7 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
     for _ in 0..discovery::WAYS_MAX {
         let WayIn { endpoints: join, token: join_token } = way_in;
         let config = Config { join, join_token, ..config.clone() };
-        // What is half made the next try goes on with, as behind a kill.
+        // Cancelling a join is safe. The next try resumes it, as after a crash.
         way_in = tokio::select! {
             joined = Box::pin(enter(&config, Some(store))) => return joined.map(Some),
             other = discovery::beyond(store, &config.join) => other,
@@ -281,7 +287,8 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
     )
 }
 
-/// Asks those of `config.join` for a certificate, and for a place among them.
+/// Obtains a certificate from the coordinators in `config.join`, if a join token is set, and then
+/// requests membership.
 async fn enter(config: &Config, origin: Option<&Origin>) -> anyhow::Result<Joined> {
     let Some(advertise) = &config.advertise else {
         bail!(
@@ -306,8 +313,8 @@ async fn enter(config: &Config, origin: Option<&Origin>) -> anyhow::Result<Joine
     join::join(config, advertise, &dialler, origin).await.context("join")
 }
 
-/// Who this coordinator is to others, if they can reach it: where it is told that they
-/// do, or where they did before.
+/// This coordinator's identity towards its peers. Its address is `advertise`, or else the address
+/// recorded in the state. `None` if it has neither.
 fn me(config: &Config, replica: &Replica, secured: &Secured) -> Option<Me> {
     let recorded = || Some(replica.view().replica(replica.id())?.endpoint.clone());
     Some(Me {

@@ -1,4 +1,4 @@
-//! The services of a listener, and what stands in front of them.
+//! Assembles the gRPC services and middleware that every listener serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,24 +56,28 @@ use crate::readers::Readers;
 
 use super::Coordinator;
 
-/// Largest message that a client may send, bytes: a submission with all its parts at
-/// their bounds. The cache's services have a bound of their own.
+/// Maximum size of a client's message, in bytes. Large enough for a submission with every field at
+/// its limit. The cache services have their own limit.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Calls at once over one connection: that of a replica carries those of all its clients.
+/// Maximum number of concurrent calls per connection. A follower forwards the calls of all its
+/// clients over one connection.
 const STREAMS_MAX: u32 = 4_096;
-/// How often a connection is asked for a sign of life, and for how long: machines that were
-/// taken away close nothing, and each would hold a file open until its certificate is over.
+/// Interval and timeout for HTTP/2 keep-alive pings. A preempted machine never closes its
+/// connections, and each would hold a file descriptor until its certificate expires.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(20);
 
-/// Largest message of somebody who may have no certificate, bytes.
+/// Maximum size of a message to the `Join` service, whose callers may have no certificate, in
+/// bytes.
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
-/// What stands in front of the services.
+/// The middleware stack in front of the services, innermost layer first.
 type Layers = After<Forward, After<Offer, After<Weigh, After<Readers, After<Gate, Identity>>>>>;
 type After<M, Before> = Stack<InFront<M>, Before>;
 
-/// Whose memory a call takes. Not weighed: what comes from within the machine or from a coordinator, and the
-/// agents' own service with their logs: no election and no lease may hang on it.
+/// Determines whose memory budget a request is charged to.
+///
+/// Local callers, coordinators and the `Agents` service, including its logs, are exempt. Elections
+/// and leases must never wait for memory.
 fn payer(request: &Request<Body>) -> Option<Payer> {
     let peer = request.extensions().get::<Peer>()?;
     let Some(caller) = request.extensions().get::<Caller>() else {
@@ -85,7 +89,7 @@ fn payer(request: &Request<Body>) -> Option<Payer> {
 }
 
 impl Coordinator {
-    /// Everything that a coordinator serves.
+    /// Builds the router with all of the coordinator's gRPC services.
     pub(super) fn router(
         &self,
         trust: Trust,
@@ -186,7 +190,8 @@ impl Coordinator {
         let access = Arc::new(CacheAccess(parts.replica.clone(), Arc::clone(&parts.documents)));
         let cache = steading_cas::server::services(parts.documents.front().clone(), access);
         let (_, health) = tonic_health::server::health_reporter();
-        // Nobody explores a farm of one, whose user waits while this is built.
+        // Skip gRPC reflection for `stead run`, where nothing uses it and building it delays
+        // startup.
         let explored = (!self.config.sources_are_local).then(|| {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(steading_proto::FILE_DESCRIPTOR_SET)
@@ -200,7 +205,7 @@ impl Coordinator {
         let pipelines =
             PipelinesServer::new(pipelines).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let agents = AgentsServer::new(agents).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        // Over a network only: whoever is stopped on this machine is still there.
+        // Ping only over the network. A local process that is suspended will still resume.
         let sign_of_life = (trust == Trust::Certificates).then_some(SIGN_OF_LIFE);
         Ok(Server::builder()
             .http2_keepalive_interval(sign_of_life)
@@ -210,7 +215,7 @@ impl Coordinator {
             .initial_stream_window_size(Windows::FAST.stream)
             .initial_connection_window_size(Windows::FAST.connection)
             .max_frame_size(Windows::UPLOAD_FRAME_BYTES)
-            // First, so that nothing is reached around it.
+            // Authentication comes first, so that no other layer can be reached without it.
             .layer(InFront(gate))
             .layer(InFront(parts.readers.clone()))
             .layer(InFront(Weigh { budget: parts.budget.clone(), payer }))

@@ -1,4 +1,4 @@
-//! An agent that says what the story wants, on the wire.
+//! A fake agent that lets a test send and receive each message of the agent protocol.
 
 #![allow(dead_code, reason = "every story has its own use for it")]
 
@@ -23,7 +23,8 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Registers; no session yet. One whose name begins with `foreign` takes strangers' jobs.
+    /// Registers an agent without opening a session. If `name` starts with `foreign`, the agent
+    /// accepts untrusted jobs.
     pub(crate) async fn register(coordinator: impl Into<Channel>, name: &str) -> Self {
         let mut client = AgentsClient::new(coordinator.into());
         let request = v1::RegisterRequest {
@@ -52,7 +53,7 @@ impl Agent {
         agent
     }
 
-    /// Opens a session that says what runs.
+    /// Opens a session and reports the leases in `running` as still running.
     pub(crate) async fn connect(
         &mut self,
         coordinator: impl Into<Channel>,
@@ -61,7 +62,7 @@ impl Agent {
         self.try_connect(coordinator, running).await.unwrap()
     }
 
-    /// The same, which may be refused.
+    /// Like `connect`, but returns an error if the coordinator rejects the session.
     pub(crate) async fn try_connect(
         &mut self,
         coordinator: impl Into<Channel>,
@@ -84,7 +85,7 @@ impl Agent {
         }
     }
 
-    /// The connection breaks.
+    /// Drops the session to simulate a broken connection.
     pub(crate) fn close(&mut self) {
         self.session = None;
     }
@@ -107,7 +108,7 @@ impl Agent {
         }
     }
 
-    /// Accepts, and waits until that is acknowledged.
+    /// Accepts `offer` and waits for the coordinator's acknowledgement.
     pub(crate) async fn accept(&mut self, offer: &v1::Offer) -> v1::Lease {
         let lease = offer.lease.unwrap();
         self.sequence += 1;
@@ -135,7 +136,7 @@ impl Agent {
         }
     }
 
-    /// Says that it is at the last of so many steps.
+    /// Reports progress for the first `steps` steps of the job.
     pub(crate) async fn progress(&self, lease: v1::Lease, steps: u32) {
         let steps = (0..steps).map(|index| v1::StepProgress { index, ..Default::default() });
         let progress = v1::Progress { lease: Some(lease), steps: steps.collect() };
@@ -157,7 +158,8 @@ impl Agent {
         self.client.complete_attempt(request).await.map(drop)
     }
 
-    /// Reports another end than success.
+    /// Completes the attempt with the given conclusion and failure class, and without a result
+    /// blob.
     pub(crate) async fn end(
         &mut self,
         lease: v1::Lease,

@@ -1,4 +1,4 @@
-//! Named outputs of runs, as agents record them and clients list them.
+//! Tests how agents record artifacts and how clients and jobs list them.
 
 use steading_proto::reapi;
 
@@ -55,7 +55,7 @@ async fn an_older_agent_replaces_artifacts_as_it_always_did() {
     let run = farm.submit("r1", TWO).await;
     let [first, second] = agent.accept_two().await;
     let mut record = async |lease, content: &[u8], overwrite| {
-        // Without files it was removed.
+        // Recording an artifact with no files deletes the artifact.
         let files = content.len().min(1) as u32;
         let root = farm.coordinator.store().put(DigestFunction::Blake3, content).unwrap();
         let name = "dist".into();

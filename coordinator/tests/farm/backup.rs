@@ -1,4 +1,4 @@
-//! The state of a group outlives the group.
+//! Tests restoring a cluster from a backup and recovering a cluster that has lost its quorum.
 
 use std::path::{Path, PathBuf};
 
@@ -46,7 +46,8 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     let keys = old.path().join("keys");
     std::fs::write(&keys, key).unwrap();
 
-    // Not over somebody's directory, and not with an origin that knows nothing of it.
+    // A restore rejects a data directory that is in use, and an object store that has no record of
+    // the cluster.
     let mut restore = Restore {
         file,
         data_dir: old.path().into(),
@@ -66,7 +67,7 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     let no_key = Restore { keys: Some(restore.file.clone()), ..restore.clone() };
     let refused = format!("{:#}", recovery::restore(no_key).await.unwrap_err());
     assert!(refused.contains("is not a secrets encryption key"), "{refused}");
-    // Somebody began to join the old group there.
+    // Simulate an unfinished attempt to join the old cluster from this directory.
     std::fs::create_dir(restore.data_dir.join("identity")).unwrap();
 
     let never_started = new.path().join("first");
@@ -82,7 +83,7 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
         assert!(refused.contains("has replaced this cluster"), "{refused}");
     }
     let farm = Farm::start_with(config(&restore.data_dir)).await;
-    // What the old group's agent holds, and who it is there, is nothing here.
+    // The restored cluster rejects the lease and the registration of the old cluster's agent.
     agent.client = AgentsClient::new(farm.channel());
     let refused = agent.complete(lease, farm.put_result(&[])).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
@@ -157,7 +158,7 @@ async fn only_a_coordinators_directory_is_recovered() {
     farm.stop().await.unwrap();
 }
 
-/// Takes a backup with its key.
+/// Writes a backup to `file` and returns the secrets encryption key.
 async fn take(farm: &Farm, file: &PathBuf) -> Vec<u8> {
     let request = v1::BackupRequest { include_keys: true };
     let mut parts = BackupsClient::new(farm.channel()).backup(request).await.unwrap().into_inner();

@@ -1,4 +1,5 @@
-//! One action, wanted by several: who executes it and who waits.
+//! Tests cache claims: when several jobs need the same action, one job executes the action and the
+//! others wait.
 
 use super::*;
 
@@ -9,7 +10,7 @@ async fn an_action_is_executed_once_and_everyone_gets_its_result() {
     let (mut a, mut b) = (Agent::join(&farm, "a").await, Agent::join(&farm, "b").await);
     farm.submit("r1", ONE).await;
     farm.submit("r2", ONE).await;
-    // Placement spreads them: one each.
+    // The scheduler places one job on each agent.
     let (offer_a, offer_b) = (a.offer().await, b.offer().await);
     let (lease_a, lease_b) = (a.accept(&offer_a).await, b.accept(&offer_b).await);
 
@@ -39,9 +40,10 @@ async fn an_action_is_executed_once_and_everyone_gets_its_result() {
             ..Default::default()
         };
         let resolving = async {
-            // The wait may begin before or after this: it must not matter.
+            // The second job may start waiting before or after the claim is resolved. Both orders
+            // must work.
             a.client.resolve_claim(resolve.clone()).await.unwrap();
-            // Repeated after a lost answer.
+            // Repeat the request, as an agent does after a lost response.
             a.client.resolve_claim(resolve.clone()).await.unwrap();
         };
         let (decided, ()) = soon("the decision", async { tokio::join!(waiting, resolving) }).await;
@@ -74,7 +76,7 @@ async fn who_waits_takes_over_when_the_claimant_is_lost() {
     let waiting = waiter.claim_action(claim(lease_b));
     let (decided, ()) = soon("the takeover", async { tokio::join!(waiting, lost) }).await;
     assert_eq!(decided.unwrap().into_inner().decision, Some(Decision::Build(Default::default())));
-    // The lost one learns it from its own claim.
+    // The replaced agent finds out that its lease is gone when its next claim is rejected.
     let refused = a.client.claim_action(claim(lease_a)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     farm.stop().await;

@@ -1,4 +1,4 @@
-//! A coordinator whose disk runs full.
+//! Tests a coordinator whose disk or object store runs out of space.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -16,7 +16,8 @@ use tonic::Code;
 use crate::farm::ONE;
 use crate::farm::support::{Agent, Farm, ended};
 
-/// Below this a disk is low, bytes; below an eighth of it critical.
+/// Low-disk threshold in bytes of free space. Free space below one eighth of this value is
+/// critical.
 const LOW: u64 = 24 << 20;
 
 #[tokio::test]
@@ -37,7 +38,7 @@ async fn a_full_disk_refuses_submissions_and_lets_what_runs_end() {
     assert_eq!(ended(&farm.run(run).await).1, Success);
     farm.stop().await;
 
-    // Not a byte is left but what the ballast takes.
+    // Fill the disk completely, so that deleting the ballast file is the only way to free space.
     disk.fill_up_to(0);
     assert!(dir.path().join("ballast").exists());
     let farm = Farm::start_with(config(dir.path())).await;
@@ -55,7 +56,7 @@ async fn blobs_make_room_on_a_disk_that_is_smaller_than_their_bound_and_never_ta
     let farm = Farm::start_with(Config { segment_bytes: 1 << 20, ..config(dir.path()) }).await;
     let put = |byte: u8, bytes: usize| farm.coordinator.store().put(Blake3, &vec![byte; bytes]);
     farm.coordinator.store().wait_scanned();
-    // More than the disk holds.
+    // Write more data than the disk can hold.
     for byte in 1..=25 {
         put(byte, 4 << 20).unwrap();
     }
@@ -85,7 +86,7 @@ async fn an_object_store_that_is_full_is_told_of_before_anything_is_written() {
     assert_eq!(trouble().await, "the object store has only 0 MiB left: free up space");
     disk.free();
     assert_eq!(trouble().await, "");
-    // Of this mount alone, where it does not matter who has a file open for reading.
+    // Use a bind remount, which makes only this mount read-only and works while files are open.
     let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
     mount(None::<&str>, objects.path(), None::<&str>, flags, None::<&str>).unwrap();
     assert_eq!(trouble().await, "the object store is mounted read-only");
@@ -99,7 +100,7 @@ fn config(dir: &Path) -> Config {
     config
 }
 
-/// A disk in memory.
+/// A small tmpfs mount that a test can fill.
 struct SmallDisk<'a>(&'a Path);
 
 impl<'a> SmallDisk<'a> {
@@ -114,7 +115,7 @@ impl<'a> SmallDisk<'a> {
         }
     }
 
-    /// Until so many bytes are free.
+    /// Writes to a filler file until at most `free` bytes are available.
     fn fill_up_to(&self, free: u64) {
         let mut file =
             File::options().append(true).create(true).open(self.0.join("filler")).unwrap();

@@ -1,4 +1,5 @@
-//! Files of logs whose job is over: they go where all of the log is elsewhere, and only there.
+//! Tests that a finished job's log files are deleted only when the complete log is stored
+//! elsewhere.
 
 use std::path::Path;
 use std::time::Duration;
@@ -45,7 +46,7 @@ async fn a_retry_loses_nothing_of_what_the_failed_attempt_printed() {
         farm.coordinator.store().put(DigestFunction::Blake3, b"all of it").unwrap();
         complete(&farm, &mut agent, first, Failure, "all of it").await;
         complete(&farm, &mut agent, second, Success, "all of it").await;
-        // Jobs are looked at in their order.
+        // Cleanup processes jobs in order, so waiting for the second job also covers the first.
         gone(dir.path(), second).await;
         farm.pipelines().retry_run(v1::RetryRunRequest { run_id, ..<_>::default() }).await.unwrap();
         assert_eq!(read(&farm, first).await, "all of it");
@@ -162,7 +163,7 @@ async fn start(dir: &Path, origin: Option<&Path>) -> Farm {
     Farm::start_with(config).await
 }
 
-/// Reports an end whose result names this text as the first step's log.
+/// Completes the attempt with a result that refers to the digest of `log` as the first step's log.
 async fn complete(
     farm: &Farm,
     agent: &mut Agent,
@@ -186,7 +187,7 @@ async fn complete(
     agent.client.complete_attempt(request).await.unwrap();
 }
 
-/// Waits until no file of the attempt's log is left; run 1 is the only one.
+/// Waits until the attempt's log file is deleted. Assumes that the attempt belongs to run 1.
 async fn gone(dir: &Path, lease: v1::Lease) {
     vanished(&dir.join(format!("logs/1/{}/{}-0", lease.job_id, lease.attempt))).await;
 }

@@ -1,4 +1,4 @@
-//! Logs whose coordinator is followed by one that has none of them.
+//! Tests reading logs after failover to a leader that has no local copy of them.
 
 use steading_coordinator::ObjectStore;
 use steading_model::DigestFunction;
@@ -26,19 +26,20 @@ async fn a_reader_sees_each_byte_once_though_a_new_leader_has_none_of_them() {
     reader.read_until(&farm, &[(0, 4), (JOB_LOG_STREAM, 4)]).await;
     farm.stop().await;
 
-    // As another leader's disk is.
+    // Delete the local logs to simulate a different leader's disk.
     std::fs::remove_dir_all(dir.path().join("logs")).unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut following = reader.follow(&farm).await;
     agent.connect(&farm, &[lease]).await;
     agent.client = AgentsClient::new(farm.channel());
-    // Too far for the new leader, which says where it stands; then all of it and more.
+    // The new leader answers appends past the end of its log with offset 0. The agent then resends
+    // the whole log with new output.
     let appends = [(lease, 4, ""), (lease, 4, "two"), (lease, 0, "one two ")];
     assert_eq!(append(&mut agent, &appends).await, [(false, 0), (false, 0), (false, 8)]);
     assert_eq!(append_job(&mut agent, lease, 0, "job more").await, 8);
     reader.take(&mut following, &[(0, 8), (JOB_LOG_STREAM, 8)]).await;
 
-    // What never came as an append is in the result's blobs.
+    // Output that the agent never appended is read from the log blobs in the job's result.
     let put = |text: &str| {
         farm.coordinator.store().put(DigestFunction::Blake3, text.as_bytes()).unwrap().to_string()
     };
@@ -63,7 +64,7 @@ async fn a_reader_that_comes_back_misses_neither_the_end_of_an_attempt_nor_the_n
     let offer = agent.offer().await;
     let first = agent.accept(&offer).await;
     append(&mut agent, &[(first, 0, "one two")]).await;
-    // Another start of it: the attempt is over.
+    // Restart the agent, which ends the attempt.
     let mut agent = Agent::join(&farm, "a").await;
     let offer = agent.offer().await;
     let second = agent.accept(&offer).await;
@@ -102,7 +103,7 @@ async fn what_a_lost_attempt_printed_is_found_by_a_coordinator_that_never_had_it
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     append(&mut agent, &[(lease, 0, "the last words")]).await;
-    // Another start of it: the attempt is over, and has no result.
+    // Restart the agent, which ends the attempt without a result.
     let mut agent = Agent::join(&farm, "a").await;
     let again = agent.offer().await;
     let second = agent.accept(&again).await;
@@ -120,7 +121,7 @@ async fn what_a_lost_attempt_printed_is_found_by_a_coordinator_that_never_had_it
     .await;
     farm.stop().await;
 
-    // As another leader's disk is.
+    // Delete the local logs and blobs to simulate a different leader's disk.
     for own in ["logs", "cas"] {
         std::fs::remove_dir_all(dir.path().join(own)).unwrap();
     }
@@ -133,15 +134,15 @@ async fn what_a_lost_attempt_printed_is_found_by_a_coordinator_that_never_had_it
     };
     let chunk = read().await;
     assert_eq!((&chunk.data[..], chunk.attempt), (&b"the last words"[..], 1));
-    // A cluster that goes on from another one finds what that one kept. Others have runs of
-    // the same number.
+    // A restored cluster can read the logs of its predecessor. Logs of unrelated clusters are
+    // ignored, because run numbers can collide.
     let earlier = logs.join(format!("earlier.{run}"));
     std::fs::rename(&kept, &earlier).unwrap();
     assert!(read().await.data.is_empty(), "another cluster's");
     std::fs::create_dir_all(logs.join(&cluster)).unwrap();
     std::fs::write(logs.join(&cluster).join("earlier"), "earlier").unwrap();
     assert_eq!(&read().await.data[..], b"the last words");
-    // And if nobody had it any more, that is said.
+    // If no copy of the log remains, the reader receives a notice.
     std::fs::remove_dir_all(earlier).unwrap();
     let chunk = read().await;
     assert!(
@@ -157,7 +158,7 @@ fn cluster_id(dir: &std::path::Path) -> String {
     names["cluster_id"].as_str().unwrap().to_owned()
 }
 
-/// Appends to the job's own stream, and returns how far that goes.
+/// Appends to the job-level log stream and returns the stream's durable length.
 async fn append_job(agent: &mut Agent, lease: v1::Lease, offset: u64, text: &str) -> u64 {
     let append = v1::LogAppend {
         lease: Some(lease),
@@ -171,7 +172,7 @@ async fn append_job(agent: &mut Agent, lease: v1::Lease, offset: u64, text: &str
     soon("the job's ack", acks.message()).await.unwrap().unwrap().durable
 }
 
-/// A client that remembers what it has, and goes on behind it.
+/// A log client that resumes each stream after the bytes it has already received.
 struct Reader {
     request: v1::ReadLogRequest,
     seen: std::collections::BTreeMap<u32, Vec<u8>>,

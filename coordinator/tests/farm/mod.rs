@@ -1,4 +1,4 @@
-//! The coordinator as its clients and agents see it.
+//! Tests a single coordinator through the gRPC API that clients and agents use.
 
 mod artifacts;
 mod backup;
@@ -95,7 +95,8 @@ async fn a_watch_goes_on_from_its_token() {
     let events = farm.watch(run, first.token).await;
     let last = events.last().unwrap();
     assert_eq!(last.run.as_ref().unwrap().conclusion(), Success);
-    // Every job changed since, and the newest told of each is its end.
+    // Every job has changed since the token was issued, and the latest update of each job has the
+    // status `Done`.
     let mut newest = BTreeMap::new();
     for job in events.iter().flat_map(|event| &event.jobs) {
         newest.insert(job.name.clone(), job.status());
@@ -103,7 +104,7 @@ async fn a_watch_goes_on_from_its_token() {
     assert_eq!(newest.len(), 3);
     assert!(newest.values().all(|status| *status == v1::job::Status::Done));
 
-    // From the end: one event with the conclusion, no jobs.
+    // Resuming from the final token returns one event, with the run's conclusion and no jobs.
     let events = farm.watch(run, last.token).await;
     assert_eq!(events.len(), 1);
     assert_eq!(events[0].jobs, []);
@@ -187,7 +188,7 @@ async fn secrets_reach_the_job_that_names_them_and_are_nowhere_on_the_disk() {
     assert_eq!(offer.secrets.len(), 1, "a job gets what it names");
     farm.stop().await;
 
-    // Also after a restart, when nothing is in memory.
+    // The job also receives the secret after a restart has cleared the coordinator's memory.
     let farm = Farm::start(dir.path()).await;
     agent.connect(&farm, &[]).await;
     assert_eq!(agent.offer().await.secrets["TOKEN"], "correct horse battery");
@@ -204,7 +205,7 @@ async fn a_stale_lease_reports_nothing() {
     let offer = old.offer().await;
     let stale = old.accept(&offer).await;
 
-    // The agent died and starts again: its lease is lost at once, and offered anew.
+    // Restart the agent. The old lease is revoked immediately, and the job is offered again.
     let mut new = Agent::join(&farm, "a").await;
     assert_eq!((new.id, new.incarnation > old.incarnation), (old.id, true));
     let offer = new.offer().await;
@@ -219,7 +220,7 @@ async fn a_stale_lease_reports_nothing() {
     assert_eq!(acks, [(true, 0), (false, 1)]);
 
     new.complete(lease, result.clone()).await.unwrap();
-    // The answer was lost: the same report is answered the same.
+    // Repeating the same report, as an agent does after a lost response, succeeds again.
     new.complete(lease, result).await.unwrap();
     let other = farm.put_result(&[("another", "report")]);
     assert_eq!(new.complete(lease, other).await.unwrap_err().code(), Code::FailedPrecondition);
@@ -236,13 +237,14 @@ async fn an_agent_that_was_replaced_does_not_come_back() {
     let refused = old.try_connect(&farm, &[]).await.unwrap_err();
     assert_eq!(refused.code(), Code::AlreadyExists, "{refused}");
 
-    // The same number under another name: of a coordinator whose data was lost.
+    // An agent with the same ID but another name must have registered before the coordinator lost
+    // its data.
     old.incarnation = new.incarnation;
     old.name = "b".to_owned();
     let refused = old.try_connect(&farm, &[]).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
 
-    // Neither took the place of the present one.
+    // Neither rejected connection replaced the current agent's session.
     farm.submit("r1", ONE).await;
     new.offer().await;
     farm.stop().await;
@@ -281,7 +283,8 @@ async fn a_log_is_followed_while_it_grows_and_has_no_gap_after_a_break() {
     assert_eq!(append(&mut agent, &[(lease, 0, "hello ")]).await, [(false, 6)]);
     let chunk = soon("the first bytes", follower.message()).await.unwrap().unwrap();
     assert_eq!((chunk.offset, &chunk.data[..]), (0, &b"hello "[..]));
-    // Another stream: too far, then repeated from where it is told, and on.
+    // On a new stream, append past the end of the log, resend from an earlier offset, and then
+    // continue.
     let acks = append(&mut agent, &[(lease, 9, "x"), (lease, 3, "lo wor"), (lease, 9, "ld")]).await;
     assert_eq!(acks, [(false, 6), (false, 9), (false, 11)]);
     agent.complete(lease, farm.put_result(&[])).await.unwrap();
@@ -314,7 +317,8 @@ async fn a_restarted_coordinator_goes_on_with_what_runs() {
     let farm = Farm::start(dir.path()).await;
     let welcome = agent.connect(&farm, &[lease]).await;
     assert_eq!((welcome.leases, welcome.cancelling), (vec![lease], vec![]));
-    // It is running, so that it is not offered again: the next thing heard is the answer.
+    // The running job is not offered again, so the agent's next message is the renewal
+    // acknowledgement.
     assert_eq!(agent.renew(&[lease]).await.leases, [lease]);
     assert_eq!(append(&mut agent, &[(lease, 7, "after")]).await, [(false, 12)]);
     agent.complete(lease, farm.put_result(&[("answer", "42")])).await.unwrap();
@@ -334,7 +338,7 @@ async fn a_lease_whose_offer_was_lost_is_offered_again() {
     let mut agent = Agent::join(&farm, "a").await;
     farm.submit("r1", ONE).await;
     let lost = agent.offer().await;
-    // The connection broke before the agent took it.
+    // Reconnect as if the connection had broken before the agent received the offer.
     let welcome = agent.connect(&farm, &[]).await;
     assert_eq!(welcome.leases, [lost.lease.unwrap()]);
     let again = agent.offer().await;
@@ -436,7 +440,7 @@ async fn progress_is_told_to_those_who_watch() {
     farm.stop().await;
 }
 
-/// Appends to stream 0 over a connection of its own: (refused, durable) of each.
+/// Appends to log stream 0 in a new RPC. Returns `(refused, durable)` from each acknowledgement.
 async fn append(agent: &mut Agent, appends: &[(v1::Lease, u64, &str)]) -> Vec<(bool, u64)> {
     let (sender, receiver) = mpsc::channel(16);
     for (lease, offset, data) in appends {
@@ -459,7 +463,7 @@ async fn append(agent: &mut Agent, appends: &[(v1::Lease, u64, &str)]) -> Vec<(b
     seen
 }
 
-/// The files under `dir` that hold these bytes.
+/// Lists the files under `dir` that contain `bytes`.
 fn files_with(dir: &std::path::Path, bytes: &[u8]) -> Vec<String> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {

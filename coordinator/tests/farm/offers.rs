@@ -1,4 +1,5 @@
-//! What is offered late: to an agent that was away, and from an origin that is.
+//! Tests job offers that are delayed because the agent is disconnected or the object store is
+//! unavailable.
 
 use std::fs;
 use std::path::Path;
@@ -27,7 +28,8 @@ async fn a_job_that_was_cancelled_before_its_offer_arrived_is_cancelled_behind_i
     };
     farm.pipelines().cancel_run(request).await.unwrap();
 
-    // It knows nothing of the lease, so that the welcome's word on it is lost on it.
+    // The agent reconnects without the lease, so it would ignore the cancellation in the welcome
+    // message. Another cancellation must follow the offer.
     let welcome = agent.connect(&farm, &[]).await;
     assert_eq!(welcome.cancelling, vec![lost.lease.unwrap()]);
     let offer = agent.offer().await;
@@ -52,10 +54,10 @@ async fn an_origin_that_is_away_fails_no_job_and_keeps_no_renewal_waiting() {
     let waits = farm.submit("r2", CHAIN).await;
     farm.stop().await;
 
-    // What the coordinator has of its own is lost.
+    // Delete the coordinator's local blobs.
     fs::remove_dir_all(dir.path().join("cas")).unwrap();
     let farm = Farm::start_with(at(dir.path(), &place)).await;
-    // Not a folder: nothing in it can be read, and nothing is known to be missing.
+    // While the object store is unavailable, reads fail without showing whether a blob is missing.
     take_away(&place);
     agent.connect(&farm, &[lease]).await;
     soon("the job to be given away", async {
@@ -101,7 +103,8 @@ async fn a_plan_waits_for_an_origin_that_is_away() {
     store.wait_scanned();
     let known = store.len();
     take_away(&place);
-    // Without a result: it has to be in the origin first.
+    // Complete the job without a result, because a result would have to be written to the object
+    // store first.
     agent.complete(lease, String::new()).await.unwrap();
     let first = |run: &v1::Run| run.jobs[0].conclusion() == Success;
     soon("the end of the first job", async {
@@ -110,7 +113,8 @@ async fn a_plan_waits_for_an_origin_that_is_away() {
         }
     })
     .await;
-    // The planner has tried: the spec of what comes next is in the coordinator's own store.
+    // The next job's specification appears in the coordinator's local store once the planner has
+    // run.
     soon("the planner's try", async {
         while store.len() == known {
             tokio::task::yield_now().await;
@@ -126,7 +130,8 @@ async fn a_plan_waits_for_an_origin_that_is_away() {
     farm.stop().await;
 }
 
-/// Not a folder any more: nothing in it can be read, and nothing is known to be missing.
+/// Makes the object store unavailable by replacing its directory with a file. Reads then fail
+/// without showing whether a blob is missing.
 fn take_away(origin: &Path) {
     fs::rename(origin, origin.with_extension("away")).unwrap();
     fs::write(origin, "").unwrap();
@@ -146,7 +151,7 @@ fn at(dir: &Path, origin: &Path) -> Config {
     config
 }
 
-/// Which of the legs ends last decides, not their order.
+/// The matrix job that finishes last sets the output, regardless of its position in the matrix.
 #[tokio::test]
 async fn of_a_matrix_the_output_counts_that_was_written_last() {
     let dir = tempfile::tempdir().unwrap();

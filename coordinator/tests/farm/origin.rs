@@ -1,4 +1,5 @@
-//! A coordinator in front of an origin that outlives it.
+//! Tests that the blobs of a run survive local data loss and eviction, with and without an object
+//! store.
 
 use std::path::Path;
 
@@ -51,7 +52,7 @@ async fn a_coordinator_that_was_alone_takes_its_blobs_along_to_an_origin() {
 async fn a_coordinator_starts_with_no_other_origin_than_its_groups() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     Farm::start_with(at(dir.path(), Some(origin.path()))).await.stop().await;
-    // As a directory that is not mounted looks.
+    // An empty directory simulates an object store whose volume is not mounted.
     let other = tempfile::tempdir().unwrap();
     let refused = Coordinator::start(at(dir.path(), Some(other.path()))).await;
     let why = format!("{:#}", refused.map(drop).unwrap_err());
@@ -59,7 +60,7 @@ async fn a_coordinator_starts_with_no_other_origin_than_its_groups() {
     assert!(why.contains("mounted"), "{why}");
     Farm::start_with(at(dir.path(), Some(origin.path()))).await.stop().await;
 
-    // The runbook, where it is lost for good.
+    // Follow the runbook's procedure for an object store that is permanently lost.
     let id = why.split("has no record of cluster `").nth(1).and_then(|rest| rest.split('`').next());
     std::fs::create_dir(other.path().join("clusters")).unwrap();
     std::fs::write(other.path().join("clusters").join(id.unwrap()), "").unwrap();
@@ -85,7 +86,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     let mut agent = Agent::join(&farm, "a").await;
     agent.work(&farm, &[("answer", "42")]).await;
 
-    // What the sources are cannot be read for a while: the file of a blob is never a link.
+    // Make the source tree's root blob temporarily unreadable. The store does not follow symlinks.
     let file_of = |blob: &steading_model::Digest| {
         let hex = blob.hash_hex();
         dir.path().join(format!("cas/blobs/@1/blake3/{}/{hex}-{}", &hex[..2], blob.size))
@@ -94,7 +95,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     std::fs::rename(&root, &aside).unwrap();
     std::os::unix::fs::symlink(&aside, &root).unwrap();
 
-    // Others put more than fits, all of it later than what the run needs.
+    // Overfill the store with blobs that are newer than the run's blobs.
     let others = store.clone();
     let (old, young) = tokio::task::spawn_blocking(move || {
         let put = |byte: u8| others.put(DigestFunction::Blake3, &vec![byte; 4 << 20]).unwrap();
@@ -103,7 +104,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     })
     .await
     .unwrap();
-    // Nobody could tell what must stay, so nothing went.
+    // The GC roots could not be determined, so no blob was evicted.
     assert!(store.bytes() > 96 << 20, "{}", store.bytes());
     std::fs::rename(&aside, &root).unwrap();
     let (evicting, front) =
@@ -113,12 +114,13 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     assert_eq!(needed.len(), 2);
     assert_eq!(store.missing(DigestFunction::Blake3, &needed), []);
     assert_eq!(store.missing(DigestFunction::Blake3, &[old, young]), [old]);
-    // The first job's result is read once more, to plan the second.
+    // Planning the second job reads the first job's result again.
     agent.work(&farm, &[]).await;
     farm.watch(run, 0).await;
     assert_eq!(ended(&farm.run(run).await).1, Success);
 
-    // Its source can be sent again; what it came to cannot be made again.
+    // A finished run's sources may be evicted because they can be uploaded again. Its results
+    // cannot be recreated and must stay.
     let results =
         farm.run(run).await.jobs.into_iter().filter_map(|it| it.result_digest.parse().ok());
     let (results, others) = (Vec::from_iter(results), store.clone());
@@ -128,10 +130,10 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     assert_eq!((results.len(), store.missing(DigestFunction::Blake3, &results)), (2, vec![]));
     assert_eq!(missing_and_evicted(&farm).await, (0, 1), "its source's root");
 
-    // What an open run needs was not evicted.
+    // A lost blob of an open run is counted as missing, not as evicted.
     let run = farm.submit("r2", CHAIN).await;
     agent.work(&farm, &[("answer", "43")]).await;
-    // The second job is planned from that result.
+    // Wait until the second job has been planned from the first job's result.
     agent.offer().await;
     let result = farm.run(run).await.jobs[0].result_digest.parse().unwrap();
     std::fs::remove_file(file_of(&result)).unwrap();

@@ -1,4 +1,5 @@
-//! What waits and why, and runs that go on after their end.
+//! Tests the explanations of why a job is waiting, as well as concurrency groups, retries, run
+//! retention and agent retirement.
 
 use steading_coordinator::Config;
 use steading_proto::v1;
@@ -23,7 +24,8 @@ async fn a_job_that_no_agent_can_run_is_told_to_who_watches_and_who_asks() {
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", IMPOSSIBLE).await;
     agent.work(&farm, &[]).await;
-    // Of a second run nothing is queued while the first look at it becomes due.
+    // The second run has no queued job at the time of the first check for waiting jobs. Its watcher
+    // must still receive a reason later.
     let second = farm.submit("r2", &IMPOSSIBLE.replace("gpu],", "gpu], needs: here,")).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
@@ -167,7 +169,7 @@ async fn a_retried_run_goes_on_from_what_failed_and_plans_what_depends_on_it() {
     assert_eq!(agent.work(&farm, &[]).await.key, "bad");
     let after = agent.work(&farm, &[]).await;
     assert_eq!(after.contexts["needs"]["bad"]["result"], "success");
-    // A client that saw the first end goes on from there.
+    // A client that watched the run fail can resume from its token after the retry.
     let events = farm.watch(run, token).await;
     assert_eq!(events.last().unwrap().run.as_ref().unwrap().conclusion(), Success);
     let run = farm.run(run).await;

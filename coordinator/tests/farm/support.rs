@@ -1,4 +1,5 @@
-//! A coordinator over memory, and an agent that does what the story says.
+//! Test fixtures: a single coordinator served over in-memory connections, and helpers that make the
+//! fake agent complete jobs.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -15,7 +16,7 @@ pub(crate) use crate::agent::Agent;
 use crate::memory::Served;
 pub(crate) use crate::memory::soon;
 
-/// Two jobs that run at once.
+/// A workflow with two independent jobs.
 pub(crate) const TWO: &str = "
 on: push
 jobs:
@@ -35,7 +36,7 @@ impl Deref for Farm {
     }
 }
 
-/// Takes work however full the disk is that tests run on.
+/// Returns a configuration that accepts work even if the test machine's disk is nearly full.
 pub(crate) fn config(dir: &Path) -> Config {
     let mut config = Config::new(dir);
     (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
@@ -52,7 +53,7 @@ impl Farm {
         Self { served: Served::new(Coordinator::start(config).await.unwrap()) }
     }
 
-    /// Stops as a signal would make it; clients see their connections end.
+    /// Shuts the coordinator down gracefully, which closes client connections.
     pub(crate) async fn stop(self) {
         self.served.stop().await;
     }
@@ -61,7 +62,7 @@ impl Farm {
         PipelinesClient::new(self.channel())
     }
 
-    /// A request that is admitted; the source is an empty tree.
+    /// Builds a valid submission with an empty source tree.
     pub(crate) fn request(&self, id: &str, pipeline: &str) -> v1::SubmitRequest {
         let source = self.coordinator.store().put(DigestFunction::Blake3, b"").unwrap();
         v1::SubmitRequest {
@@ -84,7 +85,7 @@ impl Farm {
         self.pipelines().get_run(request).await.unwrap().into_inner()
     }
 
-    /// Watches from the token until the end, and returns all events.
+    /// Watches the run from `token` until the run finishes, and returns all events.
     pub(crate) async fn watch(&self, run_id: u64, token: u64) -> Vec<v1::WatchRunEvent> {
         let request = v1::WatchRunRequest { run_id, token };
         let mut events = self.pipelines().watch_run(request).await.unwrap().into_inner();
@@ -95,7 +96,7 @@ impl Farm {
         seen
     }
 
-    /// Puts a result with these outputs, and returns its name.
+    /// Stores a job result with the given outputs and returns its digest.
     pub(crate) fn put_result(&self, outputs: &[(&str, &str)]) -> String {
         let outputs = outputs.iter().map(|(name, value)| (name.to_string(), value.to_string()));
         let result = JobResult { outputs: outputs.collect(), ..Default::default() };
@@ -111,13 +112,13 @@ impl From<&Farm> for Channel {
 }
 
 impl Agent {
-    /// Takes the next two offers.
+    /// Accepts the next two offers.
     pub(crate) async fn accept_two(&mut self) -> [v1::Lease; 2] {
         let offers = [self.offer().await, self.offer().await];
         [self.accept(&offers[0]).await, self.accept(&offers[1]).await]
     }
 
-    /// Takes the next offer and reports success with these outputs.
+    /// Accepts the next offer and completes the job successfully with the given outputs.
     pub(crate) async fn work(&mut self, farm: &Farm, outputs: &[(&str, &str)]) -> JobSpec {
         let offer = self.offer().await;
         let lease = self.accept(&offer).await;
@@ -130,7 +131,7 @@ pub(crate) fn spec(offer: &v1::Offer) -> JobSpec {
     serde_json::from_slice(&offer.spec).unwrap()
 }
 
-/// The conclusions of a run's jobs by name, and its own.
+/// Returns the conclusion of each job by name, and the conclusion of the run.
 pub(crate) fn ended(run: &v1::Run) -> (BTreeMap<String, v1::Conclusion>, v1::Conclusion) {
     let jobs = run.jobs.iter().map(|job| (job.name.clone(), job.conclusion()));
     (jobs.collect(), run.conclusion())

@@ -1,4 +1,5 @@
-//! Several coordinators as one group.
+//! Tests clusters of several coordinators: joining, failover, leadership transfer and member
+//! removal.
 
 mod support;
 mod watching;
@@ -9,7 +10,8 @@ use steading_proto::v1::replication_client::ReplicationClient;
 use support::{FAR, Member, Place, leader, soon, until};
 use tonic::Code;
 
-/// Elections that one leader's end may cause where nobody stands still.
+/// Maximum number of elections that stopping the leader may cause, provided that no coordinator
+/// stalls.
 const ELECTIONS_MAX: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,7 +60,7 @@ async fn leadership_is_handed_over_on_request_and_at_the_end() {
     let [a, b, c] = place.three().await;
     let run = a.submit("one").await;
     let request = v1::TransferLeadershipRequest { replica_id: 2 };
-    // Refused where it was not heard of for a moment.
+    // Retry, because the leader rejects a transfer to a replica that has not responded recently.
     let moved = until("the hand-over", async || {
         Some(a.cluster().transfer_leadership(request).await.ok()?.into_inner())
     });
@@ -71,7 +73,8 @@ async fn leadership_is_handed_over_on_request_and_at_the_end() {
     let rest = [a, c];
     let leads = leader(&rest).await;
     assert!(rest[leads].has_run(run).await);
-    // One candidate, asked to stand. Only on a machine that stood still may others have stood.
+    // The departing leader nominates one successor. Further elections happen only if the test
+    // machine stalls.
     let status = until("its status", async || rest[leads].status().await.ok()).await;
     let terms = status.term - term;
     assert!((1..=ELECTIONS_MAX).contains(&terms), "{terms} elections");
@@ -132,7 +135,8 @@ async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() 
         .await
     };
     silent(&rest, "its end", |ms| ms > 1_000).await;
-    // They reach it where it was, before it can tell them of another place.
+    // Move the other members' sockets. They can then reach the restarted member at its old address
+    // before it can advertise the wrong one.
     let sockets = rest.each_ref().map(|it| it.endpoint["unix:".len()..].to_owned());
     for (member, socket) in rest.iter_mut().zip(&sockets) {
         std::fs::rename(socket, format!("{socket}-aside")).unwrap();
@@ -161,7 +165,8 @@ async fn a_leader_that_is_removed_hands_over_first() {
         Err(status) if status.code() == Code::FailedPrecondition => None,
         other => Some(other),
     });
-    // The answer is the group's, or where to ask for it.
+    // The removal either succeeds or returns `Unavailable`, which sends the client to the new
+    // leader.
     if let Err(status) = asked.await {
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
     }
@@ -203,7 +208,8 @@ async fn who_sees_another_origin_under_the_same_name_is_not_let_in() {
     let place = Place::new();
     let a = place.found("a").await;
     let status = a.voters("itself", &[1]).await;
-    // A copy of the group's, or one that was mounted late.
+    // Create a separate directory with the cluster's marker, like a copy of the object store or a
+    // volume that was mounted late.
     let other = place.data("other-origin");
     std::fs::create_dir_all(other.join("clusters")).unwrap();
     std::fs::write(other.join("clusters").join(&status.cluster_id), "").unwrap();
@@ -212,7 +218,7 @@ async fn who_sees_another_origin_under_the_same_name_is_not_let_in() {
     assert!(why.contains("is not the cluster's object store"), "{why}");
     assert_eq!(a.status().await.unwrap().members.len(), 1);
 
-    // The same directory joins once the right one is there.
+    // The same data directory can join once the coordinator uses the correct object store.
     let b = place.join("b", &a).await;
     until("a learner", async || (a.status().await.ok()?.members.len() == 2).then_some(())).await;
     stop([vec![a, b]]).await;

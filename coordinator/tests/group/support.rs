@@ -1,5 +1,5 @@
-//! Coordinators in this process, each with a runtime of its own, so that one can be
-//! lost as a whole.
+//! Runs a cluster of coordinators in the test process. Each coordinator has its own Tokio runtime,
+//! so a test can simulate a crash by shutting that runtime down.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -20,17 +20,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
-/// A story that takes longer hangs.
+/// A wait that exceeds this timeout is treated as a hang.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How often something is asked again that comes by itself.
+/// Interval between attempts when polling for a condition.
 const POLL: Duration = Duration::from_millis(10);
 
-/// The member of this name is so far away that a connection to it takes this long to come about.
+/// Name of the member that simulates a distant peer. Connections to this member are delayed by
+/// `FAR_HANDSHAKE`.
 pub(crate) const FAR: &str = "far";
 const FAR_HANDSHAKE: Duration = Duration::from_millis(1500);
 
-/// Waits, but not for ever.
+/// Awaits `future` and panics if it exceeds `WAIT_TIMEOUT`. `what` describes the awaited event in
+/// the panic message.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(PATIENCE, future).await {
         Ok(value) => value,
@@ -38,7 +40,7 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Asks until there is an answer.
+/// Polls until the callback returns a value. Panics after `WAIT_TIMEOUT`.
 pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let mut ticks = tokio::time::interval(POLL);
     soon(what, async {
@@ -52,7 +54,8 @@ pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>
     .await
 }
 
-/// Where all members of a story live.
+/// Starts the coordinators of a test cluster, and owns the temporary directory with their data,
+/// sockets and object store.
 pub(crate) struct Place {
     dir: tempfile::TempDir,
 }
@@ -78,12 +81,12 @@ impl Place {
         self.start(name, std::slice::from_ref(&through.endpoint)).await.unwrap()
     }
 
-    /// Starts what is there again.
+    /// Restarts a coordinator from its existing data directory.
     pub(crate) async fn restart(&self, name: &str) -> Member {
         self.start(name, &[]).await.unwrap()
     }
 
-    /// Three voters.
+    /// Starts three coordinators and waits until all of them are voters.
     pub(crate) async fn three(&self) -> [Member; 3] {
         let a = self.found("a").await;
         let (b, c) = (self.join("b", &a).await, self.join("c", &a).await);
@@ -104,7 +107,8 @@ impl Place {
         Member::start(self.endpoint(name), self.config(name, join, origin)).await
     }
 
-    /// Starts what is there again, where it was, but it says that it is elsewhere.
+    /// Restarts a coordinator on its usual socket, but makes it advertise an address where nothing
+    /// listens.
     pub(crate) async fn restart_astray(&self, name: &str) -> Member {
         let mut config = self.config(name, &[], &self.dir.path().join("origin"));
         config.advertise = Some(self.endpoint("nowhere"));
@@ -113,7 +117,7 @@ impl Place {
 
     fn config(&self, name: &str, join: &[String], origin: &Path) -> Config {
         let mut config = Config::new(self.data(name));
-        // However full the disk is that tests run on.
+        // Accept work even if the test machine's disk is nearly full.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
         config.segment_bytes = 4 << 20;
         config.advertise = Some(self.endpoint(name));
@@ -145,7 +149,8 @@ impl Member {
         let (started, start) = tokio::sync::oneshot::channel();
         let serving = runtime.spawn(async move {
             let listener = UnixListener::bind(path).unwrap();
-            // What was killed just before holds its directory for a moment.
+            // Retry, because a coordinator that was just killed may briefly keep the lock on its
+            // data directory.
             let coordinator = loop {
                 match Coordinator::start(config.clone()).await {
                     Ok(coordinator) => break Arc::new(coordinator),
@@ -177,14 +182,14 @@ impl Member {
         }
     }
 
-    /// Loses it: no task of it runs on, and nobody was told.
+    /// Simulates a crash: stops all of the coordinator's tasks without notifying its peers.
     pub(crate) async fn kill(self) {
         let Self { coordinator, runtime, .. } = self;
         drop(coordinator);
         tokio::task::spawn_blocking(move || runtime.shutdown_timeout(PATIENCE)).await.unwrap();
     }
 
-    /// Stops it as a signal would.
+    /// Shuts the coordinator down gracefully.
     pub(crate) async fn stop(self) {
         self.stop.cancel();
         soon("the end of serving", self.serving).await.unwrap().unwrap();
@@ -194,7 +199,7 @@ impl Member {
         self.runtime.shutdown_background();
     }
 
-    /// Waits until it ends by itself, and says why.
+    /// Waits for the coordinator to exit with an error, and returns the error message.
     pub(crate) async fn ends(self) -> String {
         let ended = soon("its end", self.serving).await.unwrap();
         self.runtime.shutdown_background();
@@ -214,13 +219,13 @@ impl Member {
         ClusterClient::new(self.channel())
     }
 
-    /// What it says of the group, if it leads it.
+    /// Requests the cluster status from this coordinator.
     pub(crate) async fn status(&self) -> Result<v1::ClusterStatus, Status> {
         let request = v1::GetClusterStatusRequest {};
         Ok(self.cluster().get_cluster_status(request).await?.into_inner())
     }
 
-    /// Waits until the group has exactly these voters, who all answer.
+    /// Waits until the active voters are exactly `want` and no membership change is in progress.
     pub(crate) async fn voters(&self, what: &str, want: &[u64]) -> v1::ClusterStatus {
         until(what, async || {
             let status = self.status().await.ok()?;
@@ -232,7 +237,7 @@ impl Member {
         .await
     }
 
-    /// Submits until it is accepted.
+    /// Submits a run and retries transient errors until the cluster accepts the run.
     pub(crate) async fn submit(&self, id: &str) -> u64 {
         until("an accepted submission", async || match self.try_submit(id).await {
             Ok(run) => Some(run),
@@ -260,7 +265,7 @@ impl Member {
     }
 
     pub(crate) async fn has_run(&self, run_id: u64) -> bool {
-        // Nobody may lead for a moment.
+        // Retry, because the cluster may briefly have no leader.
         until("an answer", async || {
             let request = v1::GetRunRequest { run_id };
             match PipelinesClient::new(self.channel()).get_run(request).await {
@@ -280,11 +285,12 @@ jobs:
     steps: [{run: 'true'}]
 ";
 
-/// Waits until one of them leads; its place among them.
+/// Waits until one of `members` is the leader, and returns its index.
 pub(crate) async fn leader(members: &[Member]) -> usize {
     until("a leader", async || {
         for (at, member) in members.iter().enumerate() {
-            // Others may pass the question on, and answer as well.
+            // A successful response does not prove leadership, because a follower may forward the
+            // request.
             let status = member.status().await.ok();
             let leads = status.into_iter().flat_map(|status| status.members);
             if leads.into_iter().any(|it| it.leader && it.endpoint == member.endpoint) {

@@ -1,4 +1,5 @@
-//! Who watches a run at a replica that follows sees what the leader is told.
+//! Tests that clients of a follower receive the run updates and logs that agents send to the
+//! leader.
 
 use steading_model::limits::LOG_CHUNK_BYTES_MAX;
 use steading_proto::v1;
@@ -8,7 +9,7 @@ use tonic::Streaming;
 use crate::agent::Agent;
 use crate::group::support::{Member, Place, soon, until};
 
-/// More than what may wait on a connection, for a few readers.
+/// Log size that lets a few stalled readers exceed the buffer of one connection.
 const LOG_BYTES: usize = 8 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,7 +19,8 @@ async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
     let run_id = a.submit("one").await;
     let mut early = watch(&b, run_id).await;
     assert_eq!(seen(&mut early, |job| job.status() == v1::job::Status::Queued).await.attempt, 0);
-    // The leader alone knows who is connected.
+    // Only the leader tracks which agents are connected, so this waiting reason must come from the
+    // leader.
     let mut agent = Agent::register(a.channel(), "agent").await;
     seen(&mut early, |job| job.waiting.ends_with("are offline: agent")).await;
 
@@ -27,7 +29,7 @@ async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
     let lease = agent.accept(&offer).await;
     agent.progress(lease, 1).await;
     assert_eq!(seen(&mut early, |job| job.steps.len() == 1).await.attempt, 1);
-    // Who comes later sees all of it.
+    // A watcher that connects later also receives the earlier progress.
     let mut late = watch(&b, run_id).await;
     seen(&mut late, |job| job.steps.len() == 1).await;
     agent.progress(lease, 2).await;
@@ -39,7 +41,7 @@ async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
     agent.progress(lease, 3).await;
     seen(&mut early, |job| job.steps.len() == 3).await;
 
-    // The one that is watched at leads, and then follows again.
+    // Make the watched coordinator the leader, and then a follower again.
     transfer(&c, 2).await;
     connect(&mut agent, &b, &[lease]).await;
     agent.progress(lease, 4).await;
@@ -49,7 +51,8 @@ async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
     agent.progress(lease, 5).await;
     seen(&mut early, |job| job.steps.len() == 5).await;
 
-    // Another start of the agent ends the attempt: why is told, and what the next one waits for.
+    // Restart the agent to end the attempt. The watcher receives both the requeue reason and the
+    // next attempt's waiting reason.
     let mut agent = Agent::register(a.channel(), "agent").await;
     assert_ne!(seen(&mut early, |job| job.waiting.contains("are offline")).await.requeued, "");
     connect(&mut agent, &a, &[]).await;
@@ -92,7 +95,8 @@ async fn who_does_not_read_at_a_follower_stalls_nobody_else_there() {
         soon("its first bytes", reading.message()).await.unwrap();
         readers.push(reading);
     }
-    // Each has a connection of its own; what they asked for came over one.
+    // Each client has its own connection to the follower, but the follower forwards all requests
+    // over one connection to the leader.
     let mut others = PipelinesClient::new(b.channel());
     let asked = v1::GetRunRequest { run_id };
     for _ in 0..100 {
@@ -107,7 +111,8 @@ async fn who_does_not_read_at_a_follower_stalls_nobody_else_there() {
     crate::group::stop([vec![a, b, c]]).await;
 }
 
-/// A leader that was elected just now has not heard of everybody yet.
+/// Transfers leadership to replica `to`. Retries because a newly elected leader may not have had a
+/// response from every peer yet.
 async fn transfer(leader: &Member, to: u64) {
     let request = v1::TransferLeadershipRequest { replica_id: to };
     until("a transfer", async || leader.cluster().transfer_leadership(request).await.ok()).await;
@@ -118,7 +123,7 @@ async fn watch(member: &Member, run_id: u64) -> Streaming<v1::WatchRunEvent> {
     PipelinesClient::new(member.channel()).watch_run(request).await.unwrap().into_inner()
 }
 
-/// Reads until the run's one job is so.
+/// Reads watch events until the run's only job satisfies `wanted`.
 async fn seen(
     events: &mut Streaming<v1::WatchRunEvent>,
     wanted: impl Fn(&v1::Job) -> bool,
@@ -134,7 +139,7 @@ async fn seen(
     .await
 }
 
-/// Opens a session with this leader, which may not lead yet.
+/// Opens an agent session with `leader`, retrying until that coordinator has taken over.
 async fn connect(agent: &mut Agent, leader: &Member, running: &[v1::Lease]) {
     let channel = leader.channel();
     let welcome =

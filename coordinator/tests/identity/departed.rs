@@ -1,4 +1,5 @@
-//! Who speaks for others, and until when.
+//! Tests that only current cluster members can make requests on behalf of others, and what a
+//! removed or denied coordinator loses.
 
 use std::sync::Arc;
 
@@ -63,7 +64,8 @@ async fn a_coordinator_speaks_for_others_while_it_is_a_member_and_is_not_renewed
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     let refused = renew(&farm, &second).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-    // It is told why.
+    // A removed coordinator that tries to rejoin receives a specific error instead of
+    // `Unavailable`.
     let refused = admit().await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     farm.stop().await;
@@ -77,7 +79,7 @@ async fn who_was_away_comes_back_with_the_certificate_of_any_coordinator_but_a_d
     let endpoints = [farm.endpoint.clone()];
     steading_coordinator::join_cluster(&dir, &storage_id, &endpoints, &token).await.unwrap();
     let ada = farm.expired_by(&dir, &*farm.member(v1::Role::Client, "ada").await);
-    // Its CA is taken over in a moment.
+    // Retry until the leader has loaded the second coordinator's CA.
     let comes_back = async { while renew(&farm, &ada).await.is_err() {} };
     tokio::time::timeout(std::time::Duration::from_secs(60), comes_back).await.unwrap();
     super::deny(&farm, &format!("coordinator/{storage_id}")).await;
@@ -85,7 +87,7 @@ async fn who_was_away_comes_back_with_the_certificate_of_any_coordinator_but_a_d
     farm.stop().await;
 }
 
-/// What only an admin may ask, as `name`.
+/// Calls the admin-only `ListTokens` method on behalf of `name`.
 async fn tokens_on_behalf(farm: &Farm, who: &Arc<Identity>, name: &str) -> Result<(), Status> {
     let mut request = Request::new(v1::ListTokensRequest {});
     request.metadata_mut().insert("steading-on-behalf-of", name.parse().unwrap());

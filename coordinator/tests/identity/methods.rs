@@ -1,5 +1,5 @@
-//! Every method that is served, and who may call it: said here once more, so that a
-//! change of the coordinator's table is a change of two files.
+//! Lists every gRPC method with the roles that may call it. The list deliberately duplicates the
+//! coordinator's authorization table, so a permission change must be made in two places.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 
 const MEMBERS: &str = "coordinator agent client admin";
 
-/// Paths, and the roles that may.
+/// Returns the path of each method and a space-separated list of its allowed roles.
 pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
     let ours = [
         ("Pipelines", "client admin", &["Submit", "GetRun", "ListRuns", "CancelRun"][..]),
@@ -80,11 +80,11 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", "client admin"),
     ];
     let others = others.into_iter().map(|(path, roles)| (path.to_owned(), roles));
-    // For as long as the test runs.
+    // Leak the paths, which are needed until the test exits.
     ours.chain(others).map(|(path, roles)| (&*path.leak(), roles)).collect()
 }
 
-/// A method that is served, and is not called here, would be one that nobody looked at.
+/// Asserts that `all` lists every method in the API descriptors, so that no method goes untested.
 pub(crate) fn check_that_all_are_there() {
     let files = FileDescriptorSet::decode(steading_proto::FILE_DESCRIPTOR_SET).unwrap();
     let called: Vec<&str> = all().into_iter().map(|(path, _)| path).collect();
@@ -99,7 +99,8 @@ pub(crate) fn check_that_all_are_there() {
     }
 }
 
-/// Calls the method with bytes that are no message: how far it gets.
+/// Calls a method with an undecodable body. The returned status shows whether the call passed
+/// authorization.
 pub(crate) async fn call(channel: &Channel, path: &'static str) -> Status {
     let mut client = tonic::client::Grpc::new(channel.clone());
     if let Err(error) = client.ready().await {
@@ -117,7 +118,7 @@ pub(crate) async fn call(channel: &Channel, path: &'static str) -> Status {
 type Call = Box<dyn Fn(Channel) -> Answer>;
 type Answer = std::pin::Pin<Box<dyn Future<Output = Result<(), Status>>>>;
 
-/// Everything that an agent may say of a lease.
+/// Returns calls to the agent RPCs that operate on `lease`.
 pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
     let lease = Some(lease);
     macro_rules! calls {
@@ -167,7 +168,7 @@ pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
     ]
 }
 
-/// Bytes as they are.
+/// A gRPC codec that passes message bytes through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Raw;
 

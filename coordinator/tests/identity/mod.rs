@@ -1,4 +1,4 @@
-//! Who may do what, over the wire, with real certificates.
+//! Tests authentication and authorization over mTLS with real certificates.
 
 mod departed;
 pub(crate) mod methods;
@@ -23,13 +23,13 @@ async fn a_token_lets_one_key_in_and_answers_it_again() {
     let token = farm.token_for(v1::Role::Agent).await;
     let first = farm.join(&token, "a", "a").await.unwrap();
     assert_eq!(role(&first), (Role::Agent, "a".to_owned()));
-    // The same key, after an answer that was lost.
+    // Joining again with the same key succeeds, so a lost response can be retried.
     let again = farm.join(&token, "a", "a").await.unwrap();
     assert_eq!(again.current().certified.key, first.current().certified.key);
-    // Another key, or another name.
+    // The used token is rejected for a different key or a different name.
     refused(farm.join(&token, "b", "b").await, "has no uses left");
     refused(farm.join(&token, "b", "a").await, "for a different name");
-    // The farm remembers who came.
+    // The token's record lists the member that joined with it.
     let tokens = farm.admin().list_tokens(v1::ListTokensRequest {}).await.unwrap().into_inner();
     assert_eq!((tokens.tokens[0].uses_left, &tokens.tokens[0].joined[..]), (0, &["a".into()][..]));
     farm.stop().await;
@@ -43,7 +43,7 @@ async fn a_token_that_is_wrong_or_revoked_lets_nobody_in() {
     refused(farm.join(&wrong, "a", "a").await, "join token not found");
     let unknown = JoinToken { id: "0".into(), ..token.clone() };
     refused(farm.join(&unknown, "a", "a").await, "join token not found");
-    // Who listens there is not the farm that the token is of.
+    // The server's CA does not match the pin in the token.
     let elsewhere = JoinToken { pin: SpkiHash([7; 32]), ..token.clone() };
     refused(farm.join(&elsewhere, "a", "a").await, "not a coordinator of this farm");
     farm.admin().revoke_token(v1::RevokeTokenRequest { id: token.id.clone() }).await.unwrap();
@@ -88,7 +88,7 @@ async fn names_in_a_request_count_for_nothing_and_nobody_takes_anothers() {
     let leaf = answer.certificates[0].to_vec().into();
     let certified = tls::Certified::read(&leaf).unwrap();
     assert_eq!((certified.id.role(), certified.id.id()), (Role::Agent, "a"));
-    // The name is taken; a token that is bound to it may give it to another key.
+    // A name that is taken can move to a new key only with a token that is bound to the name.
     let token = farm.token_for(v1::Role::Agent).await;
     refused(
         farm.join(&token, "a", "thief").await,
@@ -102,7 +102,7 @@ async fn names_in_a_request_count_for_nothing_and_nobody_takes_anothers() {
     };
     let bound = farm.token(bound).await;
     let successor = farm.join(&bound, "", "successor").await.unwrap();
-    // From then on the first key is nobody's, though its certificate is good for a while.
+    // The old key is now rejected, although its certificate has not expired.
     let refused = register(&farm, &first, "b", "default").await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
     register(&farm, &successor, "b", "default").await.unwrap();
@@ -119,7 +119,7 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
     assert_eq!((first.key, &first.id), (second.key, &second.id));
     assert_ne!(first.serial, second.serial);
     register(&farm, &agent, "a", "default").await.unwrap();
-    // Only the key of the certificate that is shown is certified anew.
+    // Renewal accepts only the key of the certificate that the client presented.
     let other = farm.member(v1::Role::Agent, "b").await;
     let key = IdentityFiles::read(other.dir()).unwrap().key;
     let csr = tls::request_for(&rcgen::KeyPair::from_pem(&key).unwrap()).unwrap();
@@ -170,7 +170,7 @@ async fn an_agent_says_nothing_of_anothers_lease() {
     let lease = offered(&farm, &one, id).await;
     for denied in methods::about(lease) {
         let refused = denied(farm.channel(&other)).await.unwrap_err();
-        // As of a lease that there is not.
+        // The error is the same as for a lease that does not exist.
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     }
     let request = v1::GetRunRequest { run_id: run.into_inner().run_id };
@@ -225,7 +225,8 @@ async fn every_call_needs_a_member_of_the_right_role() {
             let code = methods::call(channel, path).await.code();
             assert_eq!(code != Code::PermissionDenied, may, "{role} on {path}: {code:?}");
         }
-        // Let in to renew it, if it is that of a member.
+        // An expired certificate passes the TLS handshake so that a member can renew it, but the
+        // call is unauthenticated.
         assert_eq!(methods::call(&over, path).await.code(), Code::Unauthenticated, "{path}");
         for (what, identity) in &unbelieved {
             let code = methods::call(&farm.channel(identity), path).await.code();
@@ -234,7 +235,7 @@ async fn every_call_needs_a_member_of_the_right_role() {
         }
         for identity in [&denied, &serial] {
             let code = methods::call(&farm.channel(identity), path).await.code();
-            // Cut off, or told.
+            // The coordinator either closes the connection or returns a permission error.
             let codes = [Code::PermissionDenied, Code::Unavailable, Code::Unknown, Code::Cancelled];
             assert!(codes.contains(&code), "denied on {path}: {code:?}");
         }
@@ -303,15 +304,15 @@ async fn a_coordinator_joins_with_a_ca_of_its_own_and_is_believed_through_it() {
     let join = || steading_coordinator::join_cluster(&dir, &storage_id, &endpoints, &token);
     let joined = join().await.unwrap();
     assert_eq!(role(&joined), (Role::Coordinator, storage_id.clone()));
-    // Again, as after a crash: the same key, and the same CA.
+    // Joining again, as after a crash, reuses the same key and the same CA.
     let again = join().await.unwrap();
     assert_eq!(again.current().certified.key, joined.current().certified.key);
-    // Two CAs are known to everybody now.
+    // The trust bundle now contains both CAs.
     let agent = farm.member(v1::Role::Agent, "a").await;
     let mut client = JoinClient::new(farm.channel(&agent));
     let bundle = client.get_bundle(v1::GetBundleRequest {}).await.unwrap().into_inner();
     assert_eq!(bundle.anchors.len(), 2);
-    // What is for agents makes no coordinator, and the other way round.
+    // An agent token cannot enroll a coordinator, and a coordinator token cannot enroll an agent.
     let token = farm.token_for(v1::Role::Agent).await;
     let (dir, storage_id) = (farm.member_dir("third"), "3".repeat(32));
     let third = steading_coordinator::join_cluster(&dir, &storage_id, &endpoints, &token);
@@ -354,7 +355,7 @@ async fn register(
 type Session =
     (tokio::sync::mpsc::Sender<v1::AgentMessage>, tonic::Streaming<v1::CoordinatorMessage>);
 
-/// Opens a session, up to its `Welcome`.
+/// Opens an agent session and waits for the `Welcome` message.
 async fn hello(
     farm: &Farm,
     identity: &Arc<Identity>,
@@ -372,7 +373,7 @@ async fn hello(
     Ok((sender, inbound))
 }
 
-/// The first lease that the agent is offered.
+/// Opens a session and returns the first lease offered to the agent.
 async fn offered(farm: &Farm, identity: &Arc<Identity>, agent_id: u64) -> v1::Lease {
     let (_sender, mut inbound) = hello(farm, identity, agent_id, "").await.unwrap();
     loop {

@@ -1,4 +1,5 @@
-//! A coordinator over mTLS, and members of its farm.
+//! Test fixtures: a coordinator served over mTLS, and helpers that enroll members or forge
+//! certificates.
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -38,7 +39,7 @@ impl Farm {
         Self::start_with(|_, _| ()).await
     }
 
-    /// One that others can join.
+    /// Starts a coordinator that other coordinators can join.
     pub(crate) async fn start_group() -> Self {
         Self::start_with(|config, endpoint| {
             config.advertise = Some(endpoint.to_owned());
@@ -52,7 +53,7 @@ impl Farm {
         Self::start_in(tempfile::tempdir().unwrap(), set).await
     }
 
-    /// On the same data, at another address.
+    /// Restarts the coordinator with the same data directory on a new port.
     pub(crate) async fn restart_with(self, set: impl FnOnce(&mut Config, &str)) -> Self {
         self.served.stop().await;
         Self::start_in(self.dir, set).await
@@ -62,7 +63,7 @@ impl Farm {
         let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let endpoint = format!("https://{}", listener.local_addr().unwrap());
         let mut config = Config::new(dir.path().join("coordinator"));
-        // However full the disk is that tests run on.
+        // Accept work even if the test machine's disk is nearly full.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
         config.segment_bytes = 4 << 20;
         set(&mut config, &endpoint);
@@ -78,13 +79,13 @@ impl Farm {
         self.served.stop().await;
     }
 
-    /// Its coordinator's name.
+    /// Returns the SPIFFE ID of the coordinator.
     pub(crate) async fn coordinator(&self) -> String {
         let identity = self.served.coordinator.secure().await.unwrap();
         identity.current().certified.id.to_string()
     }
 
-    /// As somebody on the machine.
+    /// Returns an in-memory channel that authenticates as the local admin.
     pub(crate) fn here(&self) -> Channel {
         self.served.channel()
     }
@@ -131,7 +132,8 @@ impl Farm {
         tls::channel(&self.endpoint, Arc::clone(identity)).unwrap()
     }
 
-    /// Of a certificate that the farm's own CA signed, but in a way that it never would.
+    /// Signs a certificate for `id` directly with the farm's CA key, bypassing enrollment. `hours`
+    /// is the validity period relative to now.
     pub(crate) fn forged(&self, id: &str, hours: (i64, i64)) -> Arc<Identity> {
         let ca = self.dir.path().join("coordinator").join("ca");
         let key = std::fs::read_to_string(ca.join("key.pem")).unwrap();
@@ -141,7 +143,8 @@ impl Farm {
         forged(self.dir.path(), (&issuer, &KeyPair::generate().unwrap()), &certificate, id, hours)
     }
 
-    /// What the member would have if the coordinator with this folder had signed for it two days ago.
+    /// Returns an expired certificate for `member`, issued two days ago by the coordinator whose
+    /// data directory is `coordinator`.
     pub(crate) fn expired_by(&self, coordinator: &Path, member: &Identity) -> Arc<Identity> {
         let [ca, own] =
             [&coordinator.join("ca"), member.dir()].map(|it| IdentityFiles::read(it).unwrap());
@@ -151,7 +154,8 @@ impl Farm {
         forged(self.dir.path(), (&issuer, &key), &own.bundle, &id, (-48, -24))
     }
 
-    /// Of another CA, that says the same of its owner. It believes this farm.
+    /// Returns a certificate for `id` from an unrelated CA. The identity's trust bundle still
+    /// contains this farm's CA.
     pub(crate) fn foreign(&self, id: &str) -> Arc<Identity> {
         let mut params = CertificateParams::default();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

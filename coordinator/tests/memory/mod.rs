@@ -1,4 +1,4 @@
-//! A coordinator that serves connections in memory, and its end.
+//! Serves a coordinator over in-memory connections for tests.
 
 use std::io;
 use std::sync::Arc;
@@ -13,16 +13,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// A story that takes longer hangs.
+/// A wait that exceeds this timeout is treated as a hang.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Connections that wait to be accepted.
+/// Maximum number of connections waiting to be accepted.
 const CONNECTIONS_MAX: usize = 16;
 
-/// Bytes that a connection holds.
+/// Buffer size of an in-memory connection.
 const CONNECTION_BYTES: usize = 1 << 20;
 
-/// Waits, but not for ever.
+/// Awaits `future` and panics if it exceeds `WAIT_TIMEOUT`. `what` describes the awaited event in
+/// the panic message.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(PATIENCE, future).await {
         Ok(value) => value,
@@ -30,7 +31,7 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     }
 }
 
-/// A coordinator that serves.
+/// A running coordinator that accepts in-memory connections.
 pub(crate) struct Served {
     pub(crate) coordinator: Arc<Coordinator>,
     connect: mpsc::Sender<io::Result<DuplexStream>>,
@@ -48,7 +49,7 @@ impl Served {
         Self { coordinator, connect, serving, stop }
     }
 
-    /// As somebody on the machine.
+    /// Returns a channel that authenticates as the local admin.
     pub(crate) fn channel(&self) -> Channel {
         let connect = self.connect.clone();
         let connector = tower::service_fn(move |_: Uri| {
@@ -63,7 +64,7 @@ impl Served {
         Endpoint::from_static("http://memory").connect_with_connector_lazy(connector)
     }
 
-    /// Stops as a signal would make it; clients see their connections end.
+    /// Shuts the coordinator down gracefully, which closes client connections.
     pub(crate) async fn stop(mut self) {
         self.stop.cancel();
         while let Some(ended) = soon("the end of serving", self.serving.join_next()).await {

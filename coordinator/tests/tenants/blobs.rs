@@ -1,4 +1,5 @@
-//! A digest from elsewhere opens nothing.
+//! Tests that knowing a digest gives no access to another project's blob and does not reveal
+//! whether the blob exists.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -21,7 +22,7 @@ async fn nothing_that_another_project_is_told_changes_when_a_blob_comes() {
         let mut worker = farm.work(&eve, request("shop"), "a").await;
         let result = serde_json::to_vec(&JobResult::default()).unwrap();
         let named = [digest(SECRET), digest(&folder("file")), digest(&result)];
-        // Her own tree, of which one file is not hers.
+        // Eve uploads a directory that refers to a file from another project.
         let own = blobs(&eve, "shop").put(folder("stolen")).await.unwrap();
         let mut told = async || {
             let mut told = Vec::new();
@@ -54,9 +55,10 @@ async fn nothing_that_another_project_is_told_changes_when_a_blob_comes() {
         for instance in ["web", "@2", "web/trusted/ccache"] {
             assert_eq!(blobs(&ada, instance).get(&named[0]).await.unwrap().unwrap(), SECRET);
         }
-        // With its last lease an agent loses the project.
+        // An agent loses access to a project when its last lease in the project ends.
         assert_eq!(code(hers.blobs().get(&named[0]).await), Code::NotFound);
-        // A log is a name in a result, and is read from the result's project.
+        // A result refers to logs by digest. The digest is resolved only within the result's own
+        // project.
         let logs = [(0, named[0].to_string())].into();
         let result = serde_json::to_vec(&JobResult { logs, ..Default::default() }).unwrap();
         let result = worker.blobs().put(result.into()).await.unwrap();
@@ -85,12 +87,12 @@ async fn a_reader_puts_no_blob() {
 async fn programs_that_name_no_project_work_on_where_that_opens_nothing() {
     let farm = Farm::start_group().await;
     let ada = farm.client("ada").await;
-    // Such programs use a farm that was upgraded, which has this grant.
+    // Old clients talk to an upgraded farm, which has this wildcard grant.
     farm.grant("*", "*", v1::Right::Run, false).await;
     let root = blobs(&ada, "").put_many(vec![folder("file"), SECRET.into()]).await.unwrap()[0];
     let source = v1::SubmitRequest { source_digest: root.to_string(), ..request("web") };
     let mut worker = farm.work(&ada, source, "old").await;
-    // It has jobs of two projects, and does not say for which it asks.
+    // The old agent runs jobs from two projects, and its requests do not name a project.
     let cordon = v1::CordonAgentRequest { name: "old".into(), cordoned: false };
     v1::fleet_client::FleetClient::new(farm.here()).cordon_agent(cordon).await.unwrap();
     PipelinesClient::new(ada.clone()).submit(request("shop")).await.unwrap();
@@ -145,7 +147,8 @@ async fn runs_from_before_projects_end_with_the_blobs_they_had_and_leave_nothing
     farm.grant("eve", "shop", v1::Right::Run, false).await;
     farm.close().await;
 
-    // `a/b` is the first project now, and an old run has the name of its trusted scope.
+    // `a/b` becomes project 1, so its trusted scope `@1` has the same name as the project of a run
+    // from before the upgrade.
     let main = farm.work(&ada, request("a/b"), "new").await;
     assert_eq!((main.offer.project.as_str(), alike.offer.project.as_str()), ("@1", "@1"));
     let action = digest(b"an action");
@@ -164,7 +167,7 @@ async fn runs_from_before_projects_end_with_the_blobs_they_had_and_leave_nothing
     assert_eq!(log(&ada, &old.offer).await, SECRET);
     assert!(blobs(&ada, "@0").get(&result).await.unwrap().is_some());
     assert_eq!(blobs(&ada, "a/b").get(&result).await.unwrap(), None);
-    // Who has no run from then has no way there.
+    // A caller with no run from before the upgrade cannot read the legacy namespace `@0`.
     for who in [&eve, &main.channel] {
         assert_eq!(code(blobs(who, "@0").get(&result).await), Code::NotFound);
     }
@@ -173,7 +176,8 @@ async fn runs_from_before_projects_end_with_the_blobs_they_had_and_leave_nothing
     farm.stop().await;
 }
 
-/// The answers of every method of the cache about a folder that is not sent.
+/// Queries `blob` through the CAS and ByteStream methods without uploading it, and returns the
+/// formatted responses.
 async fn asks(who: &Channel, instance: &str, blob: Digest) -> Vec<String> {
     let mut cas = ContentAddressableStorageClient::new(who.clone());
     let mut streams = ByteStreamClient::new(who.clone());
@@ -199,7 +203,8 @@ async fn asks(who: &Channel, instance: &str, blob: Digest) -> Vec<String> {
         ..Default::default()
     };
     let read = ReadRequest { resource_name: resource("blobs"), ..Default::default() };
-    // Where it is there, it is said to be written before a byte came.
+    // An empty write can reveal existence: the server reports an existing blob as complete before
+    // receiving any data.
     let write = WriteRequest { resource_name: resource("uploads/u/blobs"), ..Default::default() };
     let query = QueryWriteStatusRequest { resource_name: resource("uploads/u/blobs") };
     vec![
@@ -212,7 +217,8 @@ async fn asks(who: &Channel, instance: &str, blob: Digest) -> Vec<String> {
     ]
 }
 
-/// The answers to an agent that names a file, a folder and a job's result as its own.
+/// Makes an agent refer to a file, a directory and a job result as its own outputs, and returns the
+/// formatted errors.
 async fn names(worker: &mut Worker, [file, folder, result]: [Digest; 3]) -> Vec<String> {
     let artifact =
         v1::Artifact { name: "a".into(), root_digest: folder.to_string(), files: 1, bytes: 1 };
@@ -251,7 +257,7 @@ fn code<T: std::fmt::Debug>(answer: Result<T, BlobsError>) -> Code {
     }
 }
 
-/// One that holds the secret under this name.
+/// Encodes a directory that contains `SECRET` as a file called `name`.
 fn folder(name: &str) -> Bytes {
     let digest = Some(reapi_digest(&digest(SECRET)));
     let file = reapi::FileNode { name: name.into(), digest, ..Default::default() };

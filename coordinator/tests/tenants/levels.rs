@@ -1,4 +1,4 @@
-//! What a farm and a laptop do whose feature level is another than their program's.
+//! Tests coordinators whose stored feature level differs from the level that the binary supports.
 
 use steading_coordinator::{Config, Coordinator};
 use steading_core::{FEATURE_LEVEL, LEVEL_TENTH};

@@ -1,4 +1,5 @@
-//! Whose a blob and a result are, over the wire, with real certificates.
+//! Tests that projects cannot access each other's blobs and cached results, over mTLS with real
+//! certificates.
 
 mod blobs;
 mod levels;
@@ -19,7 +20,7 @@ use crate::identity::support::{Farm, soon};
 
 const PIPELINE: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}";
 
-/// An agent with the lease of one job.
+/// An agent that holds the lease on one job.
 struct Worker {
     agent: Agent,
     channel: Channel,
@@ -42,12 +43,14 @@ impl Farm {
         projects.set_grant(request).await.unwrap();
     }
 
-    /// Nobody has a right but by a grant of their own.
+    /// Removes the wildcard grant, so that each client has only the permissions granted to it by
+    /// name.
     async fn close(&self) {
         self.grant("*", "*", v1::Right::Unspecified, false).await;
     }
 
-    /// Submits the request, and has a new agent of this name take its job, and no other.
+    /// Submits `request` and starts an agent called `name` that accepts the job. The agent is then
+    /// cordoned so that it receives no other jobs.
     async fn work(&self, by: &Channel, request: v1::SubmitRequest, name: &str) -> Worker {
         let channel = self.channel(&self.member(v1::Role::Agent, name).await);
         let mut agent = Agent::join(channel.clone(), name).await;
@@ -80,12 +83,13 @@ impl Worker {
             .map_err(|it| it.code())
     }
 
-    /// Alone and among others, which must come to the same.
+    /// Reads an action result through both the single and the batch lookup, and asserts that the
+    /// two agree.
     async fn read(&self, scope: &str, action: Digest) -> Option<ActionEntry> {
         let actions = Actions::remote(self.channel.clone());
         let alone = actions.get_action_result(scope, &action).await.unwrap();
         let found = match actions.find_results(scope, vec![digest(b"nobody's"), action]).await {
-            // A scope that is not this caller's.
+            // The batch lookup returns `NotFound` if the caller cannot access the scope.
             Err(ActionsError::Remote(status)) if status.code() == Code::NotFound => Vec::new(),
             found => found.unwrap(),
         };
@@ -104,7 +108,7 @@ impl Worker {
 
 const BUILD: &str = "Build(Build)";
 
-/// Of a clean `main` without a file.
+/// Builds a submission for a clean checkout of `main` with an empty source tree.
 fn request(project: &str) -> v1::SubmitRequest {
     v1::SubmitRequest {
         project: project.into(),

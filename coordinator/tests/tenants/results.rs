@@ -1,4 +1,4 @@
-//! Who is believed, and by whom: results of actions, and what `actions/cache` saves.
+//! Tests how trust levels restrict reading and writing action results and `actions/cache` entries.
 
 use prost::Message as _;
 use steading_proto::v1::fleet_client::FleetClient;
@@ -8,7 +8,7 @@ use super::*;
 
 const DENIED: Result<(), Code> = Err(Code::PermissionDenied);
 
-/// Runs of one project, all of which say that they are of `main`.
+/// A trusted, a regular and an untrusted run in one project. All three claim to be on `main`.
 struct Runs {
     farm: Farm,
     ci: Channel,
@@ -37,7 +37,7 @@ impl Runs {
         Self { farm, ci, main, own, fork }
     }
 
-    /// Since when it is, after this.
+    /// Sets or clears the quarantine of `agent`, and returns the quarantine's effective start time.
     async fn quarantine(&self, agent: &str, since_ms: Option<u64>) -> Option<u64> {
         let mut fleet = FleetClient::new(self.farm.here());
         fleet
@@ -58,7 +58,7 @@ async fn a_fork_writes_nothing_trusted_and_neither_delays_nor_fails_main() {
     assert_eq!(fork.write("@1", action).await, DENIED);
     fork.write(its, action).await.unwrap();
     assert_eq!((main.read("@1", action).await, main.read(its, action).await), (None, None));
-    // While the fork holds its claim.
+    // The trusted run gets its claim even though the fork holds a claim on the same action.
     assert_eq!(main.claim("", action).await.as_deref(), Ok(BUILD));
     let failed = v1::claim_action_response::Failed { detail_digest: action.to_string() };
     let mut resolve = v1::ResolveClaimRequest {
@@ -111,7 +111,7 @@ async fn a_result_is_taken_from_who_holds_the_claim_on_that_very_action() {
     main.write("@1", action).await.unwrap();
     main.agent.complete(main.lease, String::new()).await.unwrap();
     assert_eq!(main.write("@1", action).await, DENIED);
-    // An admin may fill in for a tool, where no cached step looks.
+    // An admin may write to a build tool's scope, which cached steps never read.
     let admin = farm.channel(&farm.member(v1::Role::Admin, "root").await);
     let refused = write(&admin, "web", another, Default::default()).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
@@ -181,7 +181,7 @@ async fn who_merely_says_main_saves_no_cache_for_main() {
         ];
         assert_eq!(found, want, "{}", worker.agent.name);
     }
-    // Nor does a fork take a key from main, or an entry.
+    // A fork can neither reserve a key against `main` nor invalidate an entry of `main`.
     assert!(saves(&main, "of fork").await.unwrap());
     let gone = v1::FindCacheRequest {
         gone_digest: digest(b"of main").to_string(),
@@ -201,7 +201,7 @@ async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
     main.write("@1", action).await.unwrap();
     let written_ms = own.read("@1", action).await.unwrap().written_ms;
 
-    // No quarantine begins later than now.
+    // A quarantine cannot start in the future, so retry until the clock has passed the write.
     while runs.quarantine("main", Some(written_ms + 1)).await != Some(written_ms + 1) {
         runs.quarantine("main", None).await;
     }
@@ -214,7 +214,7 @@ async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
     runs.quarantine("main", Some(0)).await;
     runs.quarantine("main", Some(u64::MAX)).await;
     assert!(own.read("@1", action).await.is_none() && !finds(own, "key").await);
-    // Its key is free for another.
+    // Another agent can now save an entry under the quarantined entry's key.
     assert!(saves(&runs.farm.work(&runs.ci, request("web"), "other").await, "key").await.unwrap());
 
     runs.quarantine("main", None).await;
@@ -244,7 +244,8 @@ async fn a_project_keeps_own_results_apart_where_it_says_so() {
         assert_eq!(own.claim("@1", action).await, Err(Code::PermissionDenied));
         own.agent.client.clone().resolve_claim(resolve).await.unwrap();
     };
-    // What it held there goes to main, which waits for it, and its failure is not believed.
+    // The regular run's claim passes to the waiting trusted run, and the regular run's failure is
+    // ignored.
     let (decided, ()) = tokio::join!(main.claim("", action), meanwhile);
     assert_eq!(decided.as_deref(), Ok(BUILD));
     let of_topic = v1::SubmitRequest { r#ref: "refs/heads/topic".into(), ..request("web") };
@@ -276,7 +277,8 @@ async fn somebodys_try_of_main_does_not_hide_what_main_saved() {
     farm.stop().await;
 }
 
-/// Puts an action that is executed so.
+/// Stores an action with the given `isolation` and `network` platform properties, and returns its
+/// digest.
 async fn action(by: &Worker, isolation: &str, network: &str) -> Digest {
     let properties = [("isolation", isolation), ("network", network)];
     let properties = properties

@@ -1,5 +1,5 @@
-//! Every method that is served, called about one project by who is a stranger to it, may read, may run,
-//! and is an agent of another one.
+//! Calls every gRPC method on one project as four callers: an outsider, a reader, a client that may
+//! run workflows, and another project's agent.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,9 +15,14 @@ use tonic::{Code, Request};
 use super::{BUILD, Farm, blobs, digest, request, soon};
 use crate::identity::methods::Raw;
 
-/// What stranger, reader, runner and agent get. `-`: the role has no such method. `absent`: NOT_FOUND.
-/// `right`: PERMISSION_DENIED, for want of a right or a claim. `stale`: FAILED_PRECONDITION, as for a lease
-/// that is over. `bad`: INVALID_ARGUMENT, for a request that names no project and is left empty.
+/// The expected response for each method. The columns are the outsider, the reader, the client that
+/// may run workflows, and another project's agent.
+///
+/// - `-`: the caller's role may not call the method
+/// - `absent`: NOT_FOUND
+/// - `right`: PERMISSION_DENIED, because a permission or claim is missing
+/// - `stale`: FAILED_PRECONDITION, as for an expired lease
+/// - `bad`: INVALID_ARGUMENT, because a request that names no project is sent empty
 const TABLE: &str = "
     Pipelines/GetRun                 absent  ok      ok      -
     Pipelines/ListRuns               ok      ok      ok      -
@@ -109,7 +114,7 @@ const TABLE: &str = "
     Health/Watch                     ok      ok      ok      ok
     ServerReflection/ServerReflectionInfo  bad  bad  bad     -";
 
-/// Those that no client and no agent has.
+/// Methods that neither clients nor agents may call.
 const OTHERS: &str = "
     Identities/CreateToken Identities/ListTokens Identities/RevokeToken Identities/Deny Identities/Allow
     Identities/ListDenials Backups/Backup Fleet/CordonAgent Fleet/DrainAgent Fleet/RemoveAgent
@@ -122,7 +127,8 @@ const OTHERS: &str = "
 
 const BLOB: &[u8] = b"what web built";
 
-/// A project, and its run, job and lease: the second of each that the farm has, or none that it has.
+/// The project that a request targets. `number` is also the ID of its run, job and lease: 2 exists
+/// in the test farm and 9 does not.
 #[derive(Clone, Copy)]
 struct About {
     project: &'static str,
@@ -132,10 +138,11 @@ struct About {
 const WEB: About = About { project: "web", number: 2 };
 const NOTHING: About = About { project: "wet", number: 9 };
 
-/// Code, message and details, or the first message.
+/// The first response message, or the error's code, message and details.
 type Answer = Result<Bytes, (Code, String, Bytes)>;
 
-/// With `STEADING_CALLS=1000` it also compares how long the answers take.
+/// Set `STEADING_CALLS=1000` to also check that response times do not reveal whether a project
+/// exists.
 #[tokio::test]
 async fn what_is_not_yours_is_not_there() {
     let farm = Farm::start_group().await;
@@ -197,7 +204,8 @@ async fn what_is_not_yours_is_not_there() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// By turns, and each as often first, so that a busy machine is as slow for both.
+/// Asserts that requests for a forbidden project and a nonexistent project take about equally long.
+/// The calls alternate in order, so machine load affects both equally.
 async fn compare_times(channel: &Channel, path: &'static str, who: usize, calls: usize) {
     let mut times: [Vec<Duration>; 2] = Default::default();
     for turn in 0..2 * calls {
@@ -216,8 +224,9 @@ async fn compare_times(channel: &Channel, path: &'static str, who: usize, calls:
     assert!((1.0 / 1.1..1.1).contains(&ratio), "{path} tells by its time");
 }
 
-/// Ours by their descriptors. REAPI's crate has none: those are the ones that the coordinator lets
-/// anybody call at all.
+/// Parses the expected responses and asserts that every method has a row. Steading's methods come
+/// from the protobuf descriptors. The REAPI crate has no descriptors, so its methods come from the
+/// coordinator's authorization table.
 fn rows() -> Vec<(&'static str, Vec<&'static str>)> {
     let files = FileDescriptorSet::decode(steading_proto::FILE_DESCRIPTOR_SET).unwrap();
     let mut served: BTreeSet<&str> = steading_coordinator::methods().collect();
@@ -273,7 +282,8 @@ fn lease(About { number, .. }: About) -> v1::Lease {
     v1::Lease { job_id: number, attempt: 1, epoch: number }
 }
 
-/// The request about the project; none where the method names none.
+/// Encodes the method's request for the target project. Returns `None` if the method takes no
+/// project.
 fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
     macro_rules! bodies {
         ($($name:literal => $($kind:ident)::+ { $($field:ident $(: $value:expr)?),* },)*) => {
@@ -290,7 +300,7 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
     }
     let (run_id, job_id, lease) = (about.number, about.number, Some(lease(about)));
     let (project, name) = (about.project.to_owned(), about.project.to_owned());
-    // An agent knows a project by its number.
+    // Agents refer to a project by its number.
     let instance_name = if who == 3 { format!("@{}", about.number) } else { project.clone() };
     let (blob, kind) = (reapi_digest(&digest(BLOB)), v1::ValueKind::Secret.into());
     let (one, action_digest) = (Some(blob.clone()), digest(BLOB).to_string());
@@ -381,7 +391,8 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
 }
 
 impl Farm {
-    /// One whose name has a grant already.
+    /// Enrolls a client with a name-bound token, which is required when the name already has a
+    /// grant.
     pub(super) async fn bound_client(&self, name: &str) -> Channel {
         let (role, name) = (v1::Role::Client.into(), name.to_owned());
         let token = self

@@ -1,4 +1,4 @@
-//! `stead agent`: runs jobs for a coordinator.
+//! `stead agent`: starts an agent, which runs jobs for a farm.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,22 +30,29 @@ use crate::out::tell_line;
 use crate::signals::Signals;
 use crate::text::count;
 
-/// Files that it may have open, where it may say so. Its jobs inherit that: on GitHub's machines it is
-/// as many.
+/// Open file limit that the agent requests. Jobs inherit the limit, which matches that of
+/// GitHub-hosted runners.
 const OPEN_FILES: u64 = 1 << 16;
 
-/// Longest data folder where each job has an engine to itself, bytes: a socket lies below it.
+/// Maximum length of the data directory's path with `--containers shared`, in bytes. Each job's
+/// container engine has a Unix socket below that directory, and socket paths are limited in length.
 const SHARED_DIR_BYTES_MAX: usize = 80;
 
-/// `0` lets anybody link to any file (proc_sys_fs(5)). The usual systems set `1`.
+/// If this sysctl is `0`, any user can create a hard link to any file (see proc_sys_fs(5)). Most
+/// distributions set it to `1`.
 const HARD_LINKS: &str = "/proc/sys/fs/protected_hardlinks";
 
-/// Serves until it is told to stop. The first signal lets no more jobs in, and those end
-/// that can within the window; the second one ends them now, the third one ends it at once.
+/// Runs the agent until it receives a signal.
+///
+/// - The first signal stops the agent from accepting jobs. Running jobs may finish within the
+///   shutdown window (`--leave-window-ms`).
+/// - The second signal stops the running jobs.
+/// - The third signal exits immediately.
 ///
 /// # Errors
 ///
-/// [`Failure`] where it cannot start, or its user may not do what `--user` asks for.
+/// [`Failure`] if the agent cannot start, or if `--user` requires privileges that the process
+/// lacks.
 pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let args = args.with_environment(variable);
     let coordinator = args.coordinator.as_deref().ok_or_else(|| {
@@ -95,7 +102,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     };
     let root = nix::unistd::Uid::effective().is_root();
     let slots = args.slots.unwrap_or_else(cores);
-    // Held as long as jobs may run.
+    // The range of user IDs stays reserved for as long as jobs can run.
     let uids = match args.user.unwrap_or(if root { JobUser::PerSlot } else { JobUser::SelfUser }) {
         JobUser::SelfUser => None,
         JobUser::PerSlot if root => Some(Uids::take(Path::new(uids::LOCKS), None, slots)?),
@@ -141,7 +148,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     }
     let dial = dial(identity.clone(), true);
     let cluster = Cluster::new(endpoints, dial).map_err(Failure::usage)?;
-    // Ends with this function.
+    // Background tasks, which are aborted when this function returns.
     let mut keeping = JoinSet::new();
     if let Some(identity) = &identity {
         keeping.spawn(cluster.remember(&data_dir, identity.current().certified.id.cluster()));
@@ -207,7 +214,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     );
     keeping.spawn(async move {
         farm.welcome().await;
-        // Nobody may be listening.
+        // Ignore write errors, because stdout may be closed.
         let _ = out::line(said);
     });
     let mut signals = Signals::catch()?.with_hangup()?;
@@ -227,7 +234,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     Ok(Ended::Success)
 }
 
-/// A token, a name or a certificate that will not do is its operator's to change.
+/// Classifies a failure to join the farm. A rejected token, name or certificate is a usage error.
 fn not_joined(error: anyhow::Error) -> Failure {
     match error.downcast_ref() {
         Some(EnrollError::Refused(status)) if !is_transient(status) => Failure::Usage(error),
@@ -240,7 +247,7 @@ fn not_served(error: anyhow::Error) -> Failure {
     if error.is::<steading_agent::KeptOut>() { Failure::Usage(error) } else { Failure::Farm(error) }
 }
 
-/// What monitors see of an agent.
+/// The source of an agent's metrics and readiness status.
 struct Shown {
     health: Health,
     identity: Option<Arc<Identity>>,
@@ -259,7 +266,8 @@ impl Observed for Shown {
     }
 }
 
-/// Where jobs have containers from.
+/// Converts `--containers` to the agent's setting, and checks that this machine meets the
+/// requirements of that mode.
 async fn containers(
     wanted: Containers,
     has_users: bool,
@@ -296,7 +304,9 @@ async fn containers(
     Ok(ContainersSetting::OfJob)
 }
 
-/// `keeps_apart`: a job reaches neither the agent's key nor another job.
+/// Determines from `--foreign` whether the agent accepts untrusted jobs.
+///
+/// `isolates_jobs` is true if a job can access neither the agent's private key nor other jobs.
 fn takes(foreign: Option<Foreign>, keeps_apart: bool) -> Result<Takes, Failure> {
     const CURE: &str = "hint: start the agent as root, with neither --user self nor --containers \
          trusted";

@@ -1,4 +1,4 @@
-//! `stead approve`: of a request to deploy, or of an event.
+//! `stead approve`: approves a deployment request or a repository event.
 
 use clap::Args;
 
@@ -21,11 +21,11 @@ pub struct Approve {
     pub of: Of,
 }
 
-/// A bare number is an event's.
+/// Approves an event if the argument is a plain number, and otherwise a deployment request.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or refuses.
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn run(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
     let Ok(event) = what.parse() else {
         return promotion::vote(&what, commit, word, of).await.map(|()| Ended::Success);

@@ -1,4 +1,6 @@
-//! Options of the command line. What they mean is in the verbs' own files.
+//! Command-line options and parsers for their values.
+//!
+//! Some subcommands define their options in their own modules instead.
 
 use std::path::PathBuf;
 
@@ -30,7 +32,7 @@ pub enum LogFormat {
     Json,
 }
 
-// What is submitted, and as what.
+// Options shared by `stead run` and `stead submit`.
 #[derive(Args, Clone, Debug)]
 pub struct Submission {
     /// Workflow to run: a file, a name such as `ci`, or a directory that contains workflows
@@ -92,7 +94,7 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Whether less than the whole pipeline is asked for.
+    /// Whether `--job` or `--matrix` selects only part of the workflow.
     pub fn is_part(&self) -> bool {
         !self.jobs.is_empty() || !self.matrix.is_empty()
     }
@@ -183,7 +185,7 @@ pub enum Trust {
     Foreign,
 }
 
-// Which farm is spoken to, or else the state of `stead run`.
+// Options that select either a farm or the state directory of `stead run`.
 #[derive(Args, Clone, Debug)]
 pub struct Coordinated {
     #[command(flatten)]
@@ -196,7 +198,7 @@ pub struct Coordinated {
     pub data_dir: Option<PathBuf>,
 }
 
-// Whose secrets, variables or events, and how they are told.
+// Options shared by the subcommands that operate on one project.
 #[derive(Args, Debug)]
 pub struct Of {
     /// Project name
@@ -216,8 +218,9 @@ pub struct Of {
     pub json: bool,
 }
 
-// Options that a group of verbs shares have a `display_order`: they would else stand among those of each verb.
-// Which farm is spoken to. What is said here is stronger than the environment.
+// Options that select a farm. They take precedence over environment variables.
+//
+// Shared options set `display_order`, so that help lists them after a subcommand's own options.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Farm {
     /// Coordinator addresses, separated by commas [env: STEADING_COORDINATOR]
@@ -232,7 +235,7 @@ pub struct Farm {
 }
 
 impl Farm {
-    /// Whether the command line names a farm.
+    /// Whether `--coordinator` or `--context` was passed.
     pub const fn is_named(&self) -> bool {
         self.coordinator.is_some() || self.context.is_some()
     }

@@ -1,4 +1,4 @@
-//! `stead artifacts`: lists and fetches named outputs of a run.
+//! `stead artifacts`: lists and downloads the artifacts of a run.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -23,23 +23,24 @@ use crate::runs::or_newest;
 use crate::signals::Signals;
 use crate::text::{bytes, clean, count, quoted, row};
 
-/// Bound of the store that holds a fetched artifact while it is written out. It is
-/// thrown away afterwards, so only the disk bounds it.
+/// Size limit of the temporary blob store for a download. The store is deleted afterwards, so it is
+/// limited only by free disk space.
 const PASSING_BYTES_MAX: u64 = u64::MAX;
 
-/// How often it is tried to remove that store.
+/// Maximum number of attempts to delete the temporary blob store.
 const REMOVALS_MAX: usize = 1_000;
 
-/// Prints what there is to fetch.
+/// Lists the artifacts of a run.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run, or the farm does not answer.
+/// [`Failure`] if the run does not exist or the farm is unreachable.
 pub(crate) async fn list(args: args::ArtifactsList) -> Result<(), Failure> {
     let named = args.run.as_deref().map(run_id).transpose()?;
     let list = async |reach: &Reach| {
         let id = or_newest(reach, named).await?;
-        // It says what to do where there is none.
+        // Fetch the run first, because this call adds a hint to the error if the run does not
+        // exist.
         reach.run(id).await?;
         let mut rows = vec![row(["NAME", "FILES", "SIZE"])];
         let v1::ListArtifactsResponse { artifacts, evicted } =
@@ -62,11 +63,11 @@ pub(crate) async fn list(args: args::ArtifactsList) -> Result<(), Failure> {
     Reach::new(&args.coordinated).await?.ask_and_stop(list).await
 }
 
-/// Fetches one artifact, or all of them.
+/// Downloads the named artifact, or all artifacts of the run.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run or artifact, or it cannot be written.
+/// [`Failure`] if the run or the artifact does not exist, or if the files cannot be written.
 pub(crate) async fn get(mut args: args::ArtifactsGet) -> Result<Ended, Failure> {
     let named = run_before(args.run.as_deref(), &mut args.name)?;
     let reach = Reach::new(&args.coordinated).await?;
@@ -75,7 +76,7 @@ pub(crate) async fn get(mut args: args::ArtifactsGet) -> Result<Ended, Failure> 
         let (run, name) = (reach.run(id).await?, args.name.as_deref());
         fetch(&reach.coordinators, &reach.blobs, &run, name, &args.dir).await.map(|all| (id, all))
     };
-    // So that the store on the way is removed.
+    // Catch signals, so that the temporary blob store is deleted after an interrupt.
     let mut signals = Signals::catch()?;
     let fetched = tokio::select! {
         fetched = fetched => Some(fetched),
@@ -93,14 +94,14 @@ pub(crate) async fn get(mut args: args::ArtifactsGet) -> Result<Ended, Failure> 
     Ok(Ended::Success)
 }
 
-/// An artifact that was put into a folder.
+/// An artifact that was downloaded into a directory.
 #[derive(Debug, serde::Serialize)]
 pub struct Fetched {
     name: String,
     dir: String,
     files: u32,
     bytes: u64,
-    /// Files that were there before, and still are.
+    /// Number of files in the destination directory that are not part of the artifact.
     other_files: u64,
 }
 
@@ -115,11 +116,11 @@ impl std::fmt::Display for Fetched {
     }
 }
 
-/// Puts the run's artifacts into `dir`, each in a folder of its name.
+/// Downloads the run's artifacts into `dir`, with one subdirectory per artifact.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where an artifact is named that the run does not have, or there can be no such folder.
+/// [`Failure::Usage`] if the run has no artifact called `name`, or if `dir` cannot be created.
 pub(crate) async fn fetch(
     coordinators: &Coordinators,
     blobs: &Blobs,
@@ -172,7 +173,8 @@ fn was_evicted(name: &str) -> String {
     format!("artifact `{}` is no longer available: it was evicted to free disk space", clean(name))
 }
 
-/// A new one within a checkout is hidden from git: else what is fetched would be in the source of the next run.
+/// Creates the download directory. A new directory inside a Git checkout gets a `.gitignore`, so
+/// that the artifacts do not become part of the next run's source.
 fn make(dir: &Path) -> std::io::Result<()> {
     let dir = &PathBuf::from_iter(dir.components());
     dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
@@ -189,7 +191,11 @@ fn make(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A job chooses the name, and may be a stranger's: it must not be that of sources, nor of settings that programs obey.
+/// Rejects an artifact whose directory would overwrite tracked files or could be read as
+/// configuration, such as `.cargo`.
+///
+/// The check applies to artifacts that the user did not request by name. The job chooses the name,
+/// and the job may be untrusted.
 fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
     let Ok(dir) = dir.canonicalize() else { return Ok(()) };
     let home = || std::env::home_dir()?.canonicalize().ok();
@@ -207,7 +213,7 @@ fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
     )))
 }
 
-/// Something of a person's stands where a tree is to go. Only files are written over.
+/// An existing path prevents a download. A download overwrites only files.
 #[derive(Debug, thiserror::Error)]
 enum InTheWay {
     #[error("`{}` already exists and cannot be replaced\n  \
@@ -219,13 +225,16 @@ enum InTheWay {
     Checkout(PathBuf),
 }
 
-/// What an error of [`write_out`] means for the caller.
+/// Converts an error from [`download_tree`] into a usage error or a farm error.
 pub(crate) fn not_written(error: anyhow::Error, what: String) -> Failure {
     let whose = if error.is::<InTheWay>() { Failure::Usage } else { Failure::Farm };
     whose(error.context(what))
 }
 
-/// Returns how many other files are there. Only what a person has named goes into a checkout at or below `dest`.
+/// Downloads the artifact into `dest`, and returns the number of unrelated files in `dest`.
+///
+/// Fails if the download would write into a Git repository at or below `dest`, unless the user
+/// requested the artifact by name (`is_named`).
 pub(crate) async fn write_out(
     blobs: &Blobs,
     artifact: &v1::Artifact,
@@ -242,7 +251,8 @@ pub(crate) async fn write_out(
         Blobs::Remote(remote) => {
             let folder = Passing(tempfile::tempdir_in(room_for(artifact.bytes, &dest))?);
             let options = StoreOptions { bytes_max: PASSING_BYTES_MAX, durable: false };
-            // Below it: a store makes its own folder again.
+            // Use a subdirectory, because a store re-creates its own directory if that directory is
+            // deleted.
             let local = Store::open(&folder.0.path().join("cas"), options)?;
             let tiered = Blobs::Tiered { local: local.clone(), remote: remote.resuming() };
             with_blobs(FIRST_ANSWER_MAX, || tiered.fetch_tree(&root)).await?;
@@ -272,7 +282,8 @@ pub(crate) async fn write_out(
     blocking(write).await?
 }
 
-/// A temporary folder that threads may still write into when a transfer is given up.
+/// A temporary directory whose deletion is retried, because the threads of an aborted transfer may
+/// still be writing to it.
 struct Passing(tempfile::TempDir);
 
 impl Drop for Passing {
@@ -281,7 +292,8 @@ impl Drop for Passing {
     }
 }
 
-/// Where so many bytes wait on their way to `dest`: the temporary folder is often small.
+/// Chooses where to stage a download of size `bytes`. Uses the parent of `dest` if the system's
+/// temporary directory is short of space.
 fn room_for(bytes: u64, dest: &Path) -> PathBuf {
     let free = |dir: &Path| {
         let disk = nix::sys::statvfs::statvfs(dir);
@@ -301,8 +313,10 @@ fn files_in(dir: &Path) -> std::io::Result<u64> {
     Ok(all)
 }
 
-/// The artifact's name as the name of one folder: it comes from a job, and must not
-/// lead out of where artifacts are put, nor make that a repository with hooks of its own.
+/// Validates an artifact's name for use as a directory name.
+///
+/// A job chooses the name. The name must not escape the download directory, and must not be `.git`,
+/// which would let the job install Git hooks.
 pub fn folder_of(name: &str) -> Result<&Path, Failure> {
     let path = Path::new(name);
     let mut parts = path.components();

@@ -1,5 +1,5 @@
-//! `stead backup`, `stead restore` and `stead recover`: the state of a farm, kept and
-//! brought back.
+//! `stead backup`, `stead restore` and `stead recover`: back up a farm's state, and rebuild a farm
+//! from a backup or from one surviving coordinator.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -22,17 +22,18 @@ use crate::out;
 use crate::reach::Reach;
 use crate::text::count;
 
-/// Largest part of a backup, bytes.
+/// Maximum size of one message in the backup stream, in bytes.
 const PART_BYTES_MAX: usize = 8 << 20;
 
-/// Who may read a backup: it names people and machines.
+/// Only the owner can read a backup, because it contains the names of users and machines.
 const FILE_MODE: u32 = 0o600;
 
-/// Takes a backup. The file is there once it was read back and checked, or not at all.
+/// Takes a backup. The file appears under its final name only after it has been read back and
+/// verified.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or the file cannot be written.
+/// [`Failure`] if the farm is unreachable or the file cannot be written.
 pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
     let keys = args.include_keys.then(|| beside(&args.file, "keys"));
     for path in [Some(&args.file), keys.as_ref()].into_iter().flatten() {
@@ -77,7 +78,8 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
     Ok(())
 }
 
-/// As [`receive_into`], and leaves nothing where that fails. Neither file was there before.
+/// Calls [`download_and_verify`], and deletes the partial files on failure. The caller has checked
+/// that neither file existed before.
 async fn receive(
     reach: &Reach,
     path: &Path,
@@ -97,7 +99,8 @@ async fn receive_into(
     path: &Path,
     keys: Option<&Path>,
 ) -> Result<backup::Manifest, Failure> {
-    // From its beginning where the leader is lost. To check it takes more memory than to hold it.
+    // The download restarts from the beginning if the leader changes. Buffering the whole backup is
+    // acceptable, because verifying it takes even more memory.
     let parts = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
         let mut client = BackupsClient::new(channel).max_decoding_message_size(PART_BYTES_MAX);
         let request = v1::BackupRequest { include_keys: keys.is_some() };
@@ -135,13 +138,13 @@ async fn receive_into(
     Ok(manifest)
 }
 
-/// Makes a farm of one coordinator from a backup.
+/// Creates a farm with a single coordinator from a backup.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the backup is none or the directory is somebody's.
+/// [`Failure`] if the backup is invalid or the data directory is already in use.
 pub(crate) async fn restore(args: args::Restore) -> Result<Ended, Failure> {
-    // So that the opened key is removed.
+    // Catch signals, so that the decrypted key is deleted after an interrupt.
     let mut signals = crate::signals::Signals::catch()?.with_hangup()?;
     tokio::select! {
         ended = Box::pin(fetch_and_restore(args)) => ended.map(|()| Ended::Success),
@@ -162,11 +165,11 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
         take_over: args.take_over,
     };
     let (json, mut fetched_name) = (args.json, None);
-    // Held until what was fetched into it is read.
+    // Keep the temporary directory until the restore has read the downloaded files.
     let _fetched = match args.backup_store.as_deref().map(ObjectStore::from_text) {
         Some(store) => {
             let wanted = args.backup.as_deref().map(Path::to_string_lossy);
-            // On the disk that is to have the state and the key.
+            // Download to the disk that will store the state and the key anyway.
             let dir = private_dir_in(&restore.data_dir)?;
             let private_key_file = args.private_key_file.as_deref();
             let backup::Fetched { name, file, keys, later } =
@@ -192,7 +195,7 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     let without_key = restore.keys.is_none();
     let (manifest, group) = recovery::restore(restore).await.map_err(|error| {
         match (error.downcast_ref::<backup::BackupError>(), fetched_name) {
-            // Its file is gone in a moment.
+            // Report the backup's name instead of the path of the temporary file.
             (Some(why @ backup::BackupError::Damaged(_)), Some(name)) => Failure::usage(format!(
                 "{name}: {why}\n  \
                  hint: pass an older backup as CLUSTER/TIME; the backups are under `backups/` in \
@@ -247,11 +250,11 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lets jobs begin in a farm that was restored.
+/// Unpauses a restored farm so that jobs can start.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer.
+/// [`Failure`] if the farm is unreachable.
 pub(crate) async fn resume(reach: &Reach, keep_old_farm: bool, json: bool) -> Result<(), Failure> {
     let request = v1::ResumeRequest { keep_old_farm };
     let resumed = reach.ask("resume the farm", &request, FleetClient::resume).await?;
@@ -266,11 +269,12 @@ pub(crate) async fn resume(reach: &Reach, keep_old_farm: bool, json: bool) -> Re
     out::answer(json, json!({ "was_held": resumed.was_held }), said)
 }
 
-/// Goes on from what one stopped coordinator holds.
+/// Creates a new single-coordinator cluster from the state of one stopped coordinator.
 ///
 /// # Errors
 ///
-/// [`Failure`] where it runs, holds nothing, or nobody accepted the loss.
+/// [`Failure`] if the coordinator is still running or has no state, or if `--i-accept-data-loss` is
+/// missing.
 pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     let dir = std::path::absolute(&args.data_dir)?;
     let at = dir.clone();
@@ -301,7 +305,8 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     tell_of(&group, (&cluster_id, index), args.json)
 }
 
-/// `from`: the cluster whose state it has, and up to which proposal.
+/// Prints the result of a restore or a recovery. `from` is the ID of the original cluster and the
+/// last log index that was taken from it.
 fn tell_of(group: &Founded, from: (&str, u64), json: bool) -> Result<(), Failure> {
     let (cluster, runs) = (&group.cluster_id, count(group.open_runs as u64, "run"));
     let mut said = format!(
@@ -327,7 +332,7 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await?
 }
 
-/// A folder for this user alone, which goes when it is dropped.
+/// Creates a temporary directory in `data_dir` that only the current user can access.
 fn private_dir_in(data_dir: &Path) -> Result<tempfile::TempDir, Failure> {
     make_data_dir(data_dir)?;
     let private = std::fs::Permissions::from_mode(0o700);
@@ -341,12 +346,12 @@ fn create(path: &Path) -> anyhow::Result<File> {
     made.with_context(|| format!("cannot write `{}`", path.display()))
 }
 
-/// Where this process writes what becomes `FILE`.
+/// The temporary file to which this process writes the backup before renaming it to `path`.
 fn part_of(path: &Path) -> PathBuf {
     beside(path, &format!("{}.tmp", std::process::id()))
 }
 
-/// `FILE.keys`, beside `FILE`.
+/// Appends an extension to a path, as in `FILE.keys`.
 fn beside(path: &Path, extension: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");

@@ -1,4 +1,4 @@
-//! `stead bridge`: the farm as self-hosted runners of GitHub, Forgejo and Gitea.
+//! `stead bridge`: configures the farm to provide self-hosted runners to GitHub, Forgejo and Gitea.
 
 mod runner;
 
@@ -24,7 +24,8 @@ use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, count, row};
 
-/// What the label ends in whose jobs may run twice, unless that is said.
+/// A label with this suffix defaults to spot machines, on which a job may run twice. `LABEL=spot`
+/// and `LABEL=on-demand` override the default.
 const SPOT: &str = "-spot";
 
 #[derive(Args, Debug)]
@@ -148,11 +149,11 @@ struct Set {
     idle: Option<String>,
 }
 
-/// Makes, lists or removes bridges.
+/// Creates, updates, lists or removes bridges.
 ///
 /// # Errors
 ///
-/// [`Failure`] where a file cannot be read, or the farm or the forge refuses.
+/// [`Failure`] if a file cannot be read, or if the farm or the forge rejects the request.
 pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<(), Failure> {
     let work = async |farm: &Reach| match verb {
         Verb::Github(args) => set(farm, Forge::GitHub, args, json).await,
@@ -198,17 +199,20 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
     Reach::farm(&coordinated).await?.ask_and_stop(work).await
 }
 
-/// Those that the caller may see.
+/// Lists the bridges that are visible to the caller.
 async fn all(farm: &Reach) -> Result<Vec<v1::BridgeInfo>, Failure> {
     let request = v1::ListBridgesRequest {};
     Ok(farm.ask("list the bridges", &request, BridgesClient::list_bridges).await?.bridges)
 }
 
-/// The same for a caller that the farm has just let in; none of one from before there were any, whose gate knows no such method.
+/// Lists the bridges, or returns an empty list if the farm's version predates bridges.
+///
+/// Such a farm denies permission for unknown methods. The caller must therefore have checked its
+/// credentials with an earlier request.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer.
+/// [`Failure`] if the farm is unreachable.
 pub(crate) async fn if_any(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
     match farm.call(FIRST_ANSWER_MAX, &v1::ListBridgesRequest {}, BridgesClient::list_bridges).await
     {
@@ -220,7 +224,7 @@ pub(crate) async fn if_any(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, F
     }
 }
 
-/// What is wrong with them, a line each.
+/// Returns one line for each problem that the bridges report.
 pub fn problems(all: &[v1::BridgeInfo]) -> impl Iterator<Item = String> {
     all.iter().flat_map(|it| {
         it.problems.iter().map(|why| format!("bridge `{}`: {}", it.name, clean(why)))
@@ -237,7 +241,7 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
         Some(file) if file.as_os_str() == "-" => {
             steading_base::read_text(std::io::stdin()).context("cannot read the key from stdin")
         }
-        // It may be the token itself.
+        // Omit the file name from the error, because the user may have passed the token itself.
         Some(file) => steading_base::read_text_file(file).context("cannot read the `--key` file"),
         None => Ok(String::new()),
     };

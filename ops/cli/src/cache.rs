@@ -1,4 +1,5 @@
-//! `stead cache`: what a farm keeps, and whom it believes.
+//! `stead cache`: inspects and verifies the farm's cache, collects garbage, removes entries and
+//! quarantines agents.
 
 mod forget;
 mod quarantine;
@@ -112,11 +113,12 @@ struct Survey {
     farm: Farm,
 }
 
-/// Does what the verb says.
+/// Runs a `stead cache` subcommand.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm refuses or does not answer, and where `verify` finds something.
+/// [`Failure`] if the farm is unreachable or rejects the request, or if `verify` finds missing or
+/// corrupt blobs.
 pub(crate) async fn run(Cache { verb }: Cache) -> Result<(), Failure> {
     let (args, purpose) = match &verb {
         Verb::Quarantine(args) => return Box::pin(quarantine::run(args)).await,
@@ -245,7 +247,7 @@ fn of_projects<const N: usize>(
     table(&Vec::from_iter([row(heads)].into_iter().chain(rows)))
 }
 
-/// What was not looked at is null.
+/// Formats the survey as JSON. Values that this kind of survey does not measure are null.
 fn as_json(found: &v1::SurveyResponse, purpose: Purpose) -> Value {
     let amount =
         |it: Option<v1::Amount>| it.map(|it| json!({"blobs": it.blobs, "bytes": it.bytes}));

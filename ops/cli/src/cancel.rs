@@ -1,4 +1,4 @@
-//! `stead cancel`: asks for the end of a run.
+//! `stead cancel`: cancels a run.
 
 use crate::args;
 use crate::exit::Failure;
@@ -7,18 +7,19 @@ use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::summary::going;
 
-/// Asks for the end of the run. Does not wait until its processes are gone: `watch` does.
+/// Requests cancellation and returns without waiting for the jobs to stop. `stead watch` waits for
+/// them.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run, or the farm does not answer.
+/// [`Failure`] if the run does not exist or the farm is unreachable.
 pub(crate) async fn run(args: args::Cancel) -> Result<(), Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::surely(&args.coordinated).await?;
     let arguments = reach.arguments.clone();
     reach
         .ask_and_stop(async |reach| {
-            // Names the run that is not there, where it is not.
+            // Fetch the run first, which gives a clear error if the run does not exist.
             let ended = reach.run(id).await?.conclusion().to_model();
             match (follow::cancel(&reach.coordinators, id, &args.reason, args.force).await, ended) {
                 (Err(Failure::Usage(why)), Some(how)) => {

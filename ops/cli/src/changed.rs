@@ -1,4 +1,5 @@
-//! `--changed`: paths as people and git say them, as the filters of `on:` want them.
+//! Converts the values of `--changed` into the file list that a workflow's `paths` filters are
+//! matched against.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -7,22 +8,25 @@ use std::path::{Component, Path, PathBuf};
 use crate::find::repository_of;
 use crate::played::git;
 
-/// From the source's root. Each may have several lines, as `git diff --name-only` prints them; one that is only `here` is
-/// meant from there, and a folder stands for all that is in it, or that git knows to have been. What lies outside
-/// the source is no change of it. None where nothing is said.
+/// Returns the changed files relative to `source`, or `None` if `--changed` was not passed.
+///
+/// - A value may contain several lines, such as the output of `git diff --name-only`.
+/// - A path that exists only relative to the working directory `here` is resolved from there.
+/// - A directory expands to all files in it, including deleted files that Git still tracks.
+/// - Paths outside `source` are ignored.
 pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Option<Vec<String>> {
     said.first()?;
     let known = LazyCell::new(|| files_in(source));
     let mut all = Vec::new();
     for line in said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquoted) {
         let path = resolved(&meant(&line, (source, here), &|| known.contains(&line)));
-        // A folder above the source has all of it.
+        // An ancestor of the source directory stands for the whole source directory.
         let path = if source.starts_with(&path) { source.to_owned() } else { path };
         let Some(name) = path.strip_prefix(source).ok().filter(|_| !line.is_empty()) else {
             continue;
         };
         let name = name.to_string_lossy().into_owned();
-        // To git a link or a submodule is one file.
+        // Git treats a symlink or a submodule as a single file.
         let is_folder = path
             .symlink_metadata()
             .ok()
@@ -35,25 +39,29 @@ pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Option<Vec<S
             (if name.is_empty() { String::new() } else { format!("{name}/") }, all.len());
         all.extend(known.range(folder.clone()..).take_while(|it| it.starts_with(&folder)).cloned());
         if all.len() == before && is_folder == Some(true) {
-            // Of a submodule.
+            // The directory is inside a submodule, whose files the outer repository does not list.
             all.extend(files_in(&path).iter().map(|file| format!("{folder}{file}")));
         }
         if all.len() == before {
-            // Where git knows of nothing, it is something in it.
+            // Git lists no files under this path. A directory gets a trailing slash, so that it
+            // matches filters for the directory's contents.
             all.push(if is_folder.unwrap_or(line.ends_with('/')) { folder } else { name });
         }
     }
     Some(all)
 }
 
-/// What git knows of there, also in the last commit if there is one.
+/// Lists the tracked and untracked files in `folder`, plus the files of the last commit if there is
+/// one. Excludes ignored files.
 fn files_in(folder: &Path) -> BTreeSet<String> {
     let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard", "--with-tree=HEAD"];
     let files = git(folder, &list).or_else(|| git(folder, &list[..list.len() - 1]));
     files.unwrap_or_default().split_terminator('\0').map(str::to_owned).collect()
 }
 
-/// `is_known`: whether git has a file of that name in the source.
+/// Resolves `line` against the working directory, the repository root or the source directory.
+///
+/// `is_known` returns whether Git lists a file with that name in the source directory.
 fn meant(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool) -> PathBuf {
     let (there, from_here) = (source.join(line), here.join(line));
     let is_dotted = matches!(line.split('/').next(), Some("." | ".."));
@@ -62,14 +70,16 @@ fn meant(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool
     {
         return from_here;
     }
-    // Git names them from the top of the repository, of which the source may be a folder.
+    // Git prints paths relative to the repository root, and the source may be a subdirectory of the
+    // repository.
     let from_top = repository_of(source).map(|top| top.join(line));
     let is_meant =
         |it: &PathBuf| !there.exists() && (it.starts_with(source) || it.exists() && !is_known());
     from_top.filter(is_meant).unwrap_or(there)
 }
 
-/// Without `..` and links, also where it is gone. But for its last part, which may be a link that has changed.
+/// Resolves `..` and symlinks, even if the path no longer exists. The last component is not
+/// followed, because the symlink itself may be the changed file.
 fn resolved(path: &Path) -> PathBuf {
     path.components().fold(PathBuf::new(), |so_far, part| {
         let so_far = so_far.canonicalize().unwrap_or(so_far);
@@ -80,7 +90,8 @@ fn resolved(path: &Path) -> PathBuf {
     })
 }
 
-/// Git puts a name with other characters than those of ASCII within quotes, and these in octal.
+/// Decodes a path that Git has quoted. Git quotes paths with non-ASCII characters and writes those
+/// bytes as octal escapes.
 fn unquoted(line: &str) -> String {
     let Some(inner) = line.strip_prefix('"').and_then(|it| it.strip_suffix('"')) else {
         return line.to_owned();

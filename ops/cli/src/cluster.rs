@@ -1,4 +1,4 @@
-//! `stead cluster`: the coordinators of a farm.
+//! `stead cluster`: shows and changes the set of coordinators in a farm.
 
 use std::time::Duration;
 
@@ -20,13 +20,14 @@ use crate::reach::Reach;
 use crate::text::{clean, count, duration, table_sparing};
 use crate::upgrade;
 
-/// How long a coordinator may say nothing, milliseconds.
+/// A coordinator counts as unresponsive if the leader has received nothing from it for this many
+/// milliseconds.
 const SILENT_MS_MAX: i64 = 10_000;
 
-/// What is not known.
+/// Table cell for an unknown value.
 const UNKNOWN: &str = "?";
 
-/// How long a change of the group may take: it waits for another replica's disk.
+/// Timeout for a membership or leadership change, which has to wait for another replica's disk.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
@@ -90,11 +91,11 @@ enum Verb {
     },
 }
 
-/// Asks about the group, or changes it.
+/// Runs a `stead cluster` subcommand.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or refuses.
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<(), Failure> {
     let work = async |reach: &Reach| match verb {
         Verb::Status => {
@@ -124,11 +125,11 @@ pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<
     Reach::farm(&coordinated).await?.ask_and_stop(work).await
 }
 
-/// The coordinators, as the one that leads sees them.
+/// Fetches the leader's view of the cluster.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer.
+/// [`Failure`] if the farm is unreachable.
 pub(crate) async fn of(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     let request = v1::GetClusterStatusRequest {};
     reach.ask("get the cluster status", &request, ClusterClient::get_cluster_status).await
@@ -147,7 +148,8 @@ async fn remove(reach: &Reach, replica_id: u64, force: bool, json: bool) -> Resu
     Ok(())
 }
 
-/// Why a coordinator stays, with what would help: to force it was tried where it was said.
+/// Converts a rejected removal into an error. The hint suggests `--force` only if that option was
+/// not passed.
 fn not_removed(status: tonic::Status, forced: bool) -> Failure {
     match (status.code(), forced) {
         (Code::FailedPrecondition, false) => Failure::usage(format!(
@@ -158,8 +160,10 @@ fn not_removed(status: tonic::Status, forced: bool) -> Failure {
     }
 }
 
-/// Who leads afterwards. The leader that hands over may be gone before its answer is
-/// passed on, and to ask the next one again would move the leadership twice.
+/// Transfers leadership and returns the ID of the new leader.
+///
+/// The old leader may step down before its response arrives. Each retry therefore first checks
+/// whether the leader has changed, so that leadership does not move twice.
 async fn ask_to_transfer(reach: &Reach, to: Option<u64>) -> Result<u64, tonic::Status> {
     let leads = async |channel| {
         let mut cluster = ClusterClient::new(channel);
@@ -186,27 +190,29 @@ async fn ask_to_transfer(reach: &Reach, to: Option<u64>) -> Result<u64, tonic::S
     moved.await
 }
 
-/// What another coordinator of this group is started with.
+/// The command line that adds another coordinator to this cluster.
 fn line_to_join(status: &v1::ClusterStatus) -> String {
     let staying = status.members.iter().filter(|member| !member.removed);
-    // The leader first: it is asked first.
+    // List the leader first, because endpoints are tried in order.
     let mut members: Vec<&v1::ClusterMember> = staying.collect();
     members.sort_by_key(|member| (!member.leader, member.replica_id));
     let endpoints: Vec<_> = members.iter().map(|member| clean(&member.endpoint)).collect();
     let join = endpoints.join(",");
-    // Only the leader takes backups, so every coordinator needs these options.
+    // Only the leader takes backups, and any coordinator can become the leader, so every
+    // coordinator needs these options.
     let backups = status.backup.as_ref().filter(|_| !status.backups_in_object_store);
     let backups = backups.map_or("", |_| " --backup-store DIR|URL --recovery-key-file FILE");
     if !join.contains("https://") {
         return line_of_coordinator(&join, None) + backups;
     }
-    // Made apart: it is a secret, and of use once.
+    // Print a placeholder. The user creates the token separately, because it is a single-use
+    // secret.
     let line = line_of_coordinator(&join, Some("TOKEN"));
     format!("{line}{backups}  # get TOKEN from `stead token create --role coordinator`")
 }
 
-/// What a new coordinator is started with: it joins these, with the token that they want
-/// where they talk over mTLS.
+/// The command line that starts a new coordinator and joins the endpoints in `join`. `token` is
+/// required if those endpoints use mTLS.
 pub fn line_of_coordinator(join: &str, token: Option<&str>) -> String {
     let listen = match (token, join.contains("http://")) {
         (Some(_), _) => "https://HOST:PORT",
@@ -222,7 +228,7 @@ pub fn line_of_coordinator(join: &str, token: Option<&str>) -> String {
 fn as_text(status: &v1::ClusterStatus) -> String {
     let head = ["ID", "ROLE", "ENDPOINT", "BEHIND", "LAST SEEN", "CLOCK", "DISK", "LEVEL"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
-    // A coordinator that was removed, and another one is at its place.
+    // Hide a removed coordinator if a newer coordinator has the same endpoint.
     let is_replaced = |left: &v1::ClusterMember| {
         let mut others = status.members.iter().filter(|one| one.replica_id > left.replica_id);
         role(left) == "removed" && others.any(|one| one.endpoint == left.endpoint)
@@ -249,7 +255,8 @@ fn as_text(status: &v1::ClusterStatus) -> String {
             member.feature_level.to_string(),
         ]);
     }
-    // One of them was started with the other's folder.
+    // Report two members with the same endpoint. One of them was started with the other's data
+    // directory or has replaced the other.
     let members = || status.members.iter().filter(|member| takes_part(member) && !member.removed);
     let twice = members().find_map(|one| {
         let other = members()
@@ -322,7 +329,7 @@ fn as_json(status: &v1::ClusterStatus) -> String {
     .to_string()
 }
 
-/// How much room there is, and how much that is where it matters.
+/// The table cell for a member's disk. Includes the free space unless the disk is healthy.
 fn disk(member: &v1::ClusterMember) -> String {
     match member.disk {
         None => UNKNOWN.to_owned(),
@@ -341,12 +348,13 @@ fn room(room: v1::disk::Room) -> &'static str {
     }
 }
 
-/// Entries that it is behind, where that is known: a new leader hears of it first.
+/// The number of log entries by which the member trails the leader. `None` until the member has
+/// replied to a newly elected leader.
 fn lag(member: &v1::ClusterMember) -> Option<u64> {
     (member.leader || member.matched > 0).then_some(member.lag)
 }
 
-/// Whether it leads, or the leader has heard of it lately.
+/// Whether the member is the leader or has recently sent a message to the leader.
 pub fn answers(member: &v1::ClusterMember) -> bool {
     member.leader || (0..=SILENT_MS_MAX).contains(&member.silent_ms)
 }

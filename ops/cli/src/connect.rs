@@ -1,4 +1,5 @@
-//! What a coordinator's refusals mean, and how long it is asked again.
+//! Converts gRPC errors into messages for the user, and decides which requests are retried and for
+//! how long.
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,34 +14,38 @@ use crate::exit::Failure;
 use crate::out::tell_line;
 use crate::text::{clean, duration};
 
-/// How long a coordinator may be away before a client that has a run there gives up.
-/// Jobs stay frozen as long (`FROZEN_MS_MAX`), so giving up earlier would lose a run
-/// that the farm does not.
+/// How long a client with an active run waits for an unreachable farm. Agents keep jobs frozen for
+/// the same time (`FROZEN_MS_MAX`), so a shorter timeout would abandon a run that the farm can
+/// still finish.
 pub const AWAY_MAX: Duration = Duration::from_secs(600);
 
-/// The same of a `stead run`, which does not come back.
+/// How long a client waits for an unreachable `stead run` process. The timeout is short because
+/// that process never restarts.
 pub const LOCAL_AWAY_MAX: Duration = Duration::from_secs(2);
 
-/// How long a coordinator is waited for that has not answered yet: long enough for
-/// its restart, short enough for a mistyped address.
+/// How long a client waits for a coordinator's first response. The timeout outlasts a coordinator
+/// restart, but still reports a mistyped address soon.
 pub const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 
-/// How long is tried again without a word, and one pause more: an election takes less.
+/// Retries print no message for this long, plus one backoff delay. A leader election takes less
+/// time.
 const SILENT_MAX: Duration = Duration::from_secs(2);
 
-/// For how many milliseconds people were told that it is tried, where nothing has worked since. Of the whole process: each
-/// log that is followed tries for itself.
+/// The longest retry timeout that a "still trying" message has announced, in milliseconds, or 0 if
+/// a request has succeeded since. The value is global because each followed log retries
+/// independently.
 static SAID_MS: AtomicU64 = AtomicU64::new(0);
 
-/// A replica without a leader serves each stream for two seconds before it says so.
+/// A stream must last longer than this to count as a success. A replica without a leader keeps each
+/// stream open for two seconds before it returns an error.
 const SERVED_ALONE_MAX: Duration = Duration::from_secs(5);
 
-/// First and longest pause between attempts.
+/// Initial and maximum delay between retries.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// Whether the same request may succeed when it is sent again: the connection broke,
-/// or the farm has no leader or no room at the moment.
+/// Whether a retry may succeed: the connection broke, or the farm temporarily has no leader or no
+/// capacity.
 pub fn is_transient(status: &Status) -> bool {
     match status.code() {
         _ if is_hopeless(status) => false,
@@ -50,17 +55,18 @@ pub fn is_transient(status: &Status) -> bool {
     }
 }
 
-/// Whether the coordinator cannot be reached by this caller, however long it is tried.
+/// Whether retrying cannot help, because the coordinator belongs to another farm or the user may
+/// not open its socket.
 pub fn is_hopeless(status: &Status) -> bool {
     tls::is_stranger(status) || is_forbidden(status)
 }
 
-/// Whether the system lets this user not at the socket.
+/// Whether the operating system denied access to the coordinator's socket.
 fn is_forbidden(status: &Status) -> bool {
     of_system(status) == Some(ErrorKind::PermissionDenied)
 }
 
-/// Whether the machine that was tried last says that no process is there.
+/// Whether the last connection attempt was refused or found no socket file.
 pub fn nobody_listens(status: &Status) -> bool {
     matches!(of_system(status), Some(ErrorKind::ConnectionRefused | ErrorKind::NotFound))
 }
@@ -69,7 +75,7 @@ fn of_system(status: &Status) -> Option<ErrorKind> {
     causes(status).find_map(|cause| cause.downcast_ref().map(std::io::Error::kind))
 }
 
-/// What a status means for the caller of this process.
+/// Converts a gRPC error into a message with a hint. `what` completes the phrase "cannot …".
 pub fn failure(what: &str, status: Status) -> Failure {
     let message = status.message();
     match status.code() {
@@ -101,14 +107,15 @@ pub fn failure(what: &str, status: Status) -> Failure {
             "cannot {what}: the coordinator does not support this request; it runs an older \
              version, or belongs to a local `stead run` instead of a farm"
         )),
-        // It was tried there, too.
+        // The client has already tried the leader that the replica named.
         Code::Unavailable if leader_of(&status).is_some() => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: the leader `{}` is not responding, and no new leader has been \
              elected\n  \
              hint: see ops/runbooks/no-leader.md",
             clean(leader_of(&status).unwrap_or_default())
         )),
-        // An answer: only what went wrong on the way has a cause.
+        // A status without a source error came from the coordinator. Only transport errors have a
+        // source.
         Code::Unavailable | Code::Cancelled if std::error::Error::source(&status).is_none() => {
             Failure::Farm(anyhow::anyhow!("cannot {what}: {message}"))
         }
@@ -117,7 +124,7 @@ pub fn failure(what: &str, status: Status) -> Failure {
              hint: check that the coordinator is running and that its address is correct; the \
              address comes from --coordinator, STEADING_COORDINATOR or the context file"
         )),
-        // tonic's own words are "transport error".
+        // Report the root cause, because tonic's own message is only "transport error".
         Code::Unknown | Code::Internal if is_broken(&status) => {
             let cause =
                 causes(&status).skip(1).last().map_or(message.to_owned(), |it| it.to_string());
@@ -132,7 +139,7 @@ pub fn failure(what: &str, status: Status) -> Failure {
     }
 }
 
-/// The same of a wish that the farm may refuse as things stand, which is then the caller's mistake.
+/// Like [`rpc_failure`], but treats `FailedPrecondition` as a usage error.
 pub fn refusal(what: &str, status: Status) -> Failure {
     match status.code() {
         Code::FailedPrecondition => Failure::usage(status.message()),
@@ -140,8 +147,8 @@ pub fn refusal(what: &str, status: Status) -> Failure {
     }
 }
 
-/// Adds to the failure of a change that is not repeated that only its answer may be lost. `look`: the
-/// command that tells.
+/// Like [`rpc_failure`], for a change that is not safe to retry. If only the response may have been
+/// lost, the hint suggests running `check_command` to see whether the change was applied.
 pub fn in_doubt(what: &str, status: Status, look: &str) -> Failure {
     let was_sent = !causes(&status).any(|cause| cause.is::<tonic::ConnectError>());
     if !was_sent || !is_transient(&status) {
@@ -154,13 +161,13 @@ pub fn in_doubt(what: &str, status: Status, look: &str) -> Failure {
     .into()
 }
 
-/// Whether [`Backoff::wait_after`] has told of what goes on now.
+/// Whether [`Backoff::wait_after`] has printed a message about the current outage.
 pub fn has_said_why() -> bool {
     SAID_MS.load(Ordering::Relaxed) > 0
 }
 
-/// Pauses between attempts: doubled each time, with jitter, so that clients that lost
-/// the same coordinator do not all come back in the same instant.
+/// Exponential backoff. Jitter keeps the clients of a failed coordinator from all reconnecting at
+/// the same moment.
 #[derive(Debug)]
 pub struct Backoff {
     pause: Duration,
@@ -174,20 +181,24 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Something worked: the next failure is a first one.
+    /// Resets the delay and the outage timer after a success.
     pub fn reset(&mut self) {
         SAID_MS.store(0, Ordering::Relaxed);
         *self = Self::default();
     }
 
-    /// A stream was served for so long. A moment ends no outage, however it ends: a refusal of another call takes the connection along.
+    /// Resets the backoff if a stream stayed open for long enough.
+    ///
+    /// A short-lived stream never ends an outage, regardless of how the stream ended, because the
+    /// rejection of another request can close the shared connection.
     pub fn note_stream(&mut self, served: Duration) {
         if served > SERVED_ALONE_MAX {
             self.reset();
         }
     }
 
-    /// [`Self::wait`] after this answer. Where it takes long, that is said on stderr: once, and again where it is for longer.
+    /// Like [`Self::wait`], but prints `status` to stderr if the outage continues. The message is
+    /// printed once, and again only for a longer `timeout`.
     pub async fn wait_after(&mut self, status: &Status, bound: Duration) -> bool {
         let goes_on = self.wait(bound).await;
         let failing = self.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
@@ -202,7 +213,7 @@ impl Backoff {
         goes_on
     }
 
-    /// Waits before the next attempt; `false` once failures have gone on for `bound`.
+    /// Sleeps before the next attempt. Returns `false` if attempts have been failing for `timeout`.
     pub async fn wait(&mut self, bound: Duration) -> bool {
         let since = *self.failing_since.get_or_insert_with(tokio::time::Instant::now);
         if since.elapsed() >= bound {

@@ -1,7 +1,7 @@
-//! Which farm is meant: what the command line says, or else the environment.
+//! Selects a farm from the command line, the environment or the context file of `stead login`.
 //!
-//! A context file holds what has to be known of a farm: where its coordinators listen,
-//! and the folder of the certificate that is shown to them.
+//! A context file contains the endpoints of a farm's coordinators and the directory of the client
+//! certificate.
 
 use std::path::{Path, PathBuf};
 
@@ -16,46 +16,48 @@ use crate::exit::Failure;
 use crate::guest::{Guest, PIN, variable};
 use crate::text::quoted_path;
 
-/// Names the coordinators.
+/// Environment variable with the coordinator endpoints.
 const COORDINATOR: &str = "STEADING_COORDINATOR";
 
-/// Names the context file.
+/// Environment variable with the path of the context file.
 pub const CONTEXT: &str = "STEADING_CONTEXT";
 
-/// A context file.
+/// The contents of a context file.
 #[derive(Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Context {
     pub coordinators: Vec<String>,
-    /// The folder of the certificate; beside the file, where it is relative.
+    /// Directory of the client certificate. A relative path is resolved against the context file's
+    /// directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<PathBuf>,
 }
 
-/// A farm that was named.
+/// The farm that the user selected.
 #[derive(Debug)]
 pub struct Named {
     pub coordinators: Coordinators,
-    /// For people: where it is.
+    /// The farm's endpoints, separated by commas, for use in messages.
     pub name: String,
-    /// What a command for people has to say to reach it again: ` --coordinator E`.
+    /// Options that a suggested command needs to select the same farm, such as
+    /// ` --coordinator ENDPOINT`.
     pub arguments: String,
 }
 
-/// What was said of a farm, and where.
+/// The farm settings from the command line and the environment.
 #[derive(Debug, PartialEq, Eq)]
 struct Said {
     coordinator: Option<String>,
     context: Option<PathBuf>,
-    /// The command line said so, and has to say so again.
+    /// The options that came from the command line, which suggested commands must repeat.
     arguments: String,
 }
 
-/// Writes a context, at once: others may read it meanwhile.
+/// Writes a context file atomically, because other processes may be reading it.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// Any I/O error.
 pub fn store(path: &Path, context: &Context) -> anyhow::Result<()> {
     let text = serde_json::to_vec_pretty(context)?;
     let new = path.with_extension(format!("new-{}", std::process::id()));
@@ -68,7 +70,7 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// [`Failure::Usage`] where it cannot be read, or holds something else.
+    /// [`Failure::Usage`] if the file is unreadable or invalid.
     pub fn load(path: &Path) -> Result<Self, Failure> {
         let read = || -> anyhow::Result<Self> {
             let mut context: Self = serde_json::from_str(&steading_base::read_text_file(path)?)?;
@@ -82,20 +84,20 @@ impl Context {
     }
 }
 
-/// The farm that is named, if one is.
+/// Returns the farm that the command line or the environment selects, if any.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where what names it is wrong.
+/// [`Failure::Usage`] if the endpoints or the context file are invalid.
 pub fn find(farm: &args::Farm) -> Result<Option<Named>, Failure> {
     said(farm, variable).map(named).transpose()
 }
 
-/// The farm that is named, or else the one of `stead login`: there has to be one.
+/// Like [`find`], but falls back to the farm of `stead login`.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where none is named, or what names it is wrong.
+/// [`Failure::Usage`] if no farm is selected, or if the endpoints or the context file are invalid.
 pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
     if let Some(named) = find(farm)? {
         return Ok(named);
@@ -109,21 +111,21 @@ pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
     })
 }
 
-/// The farm that `stead login` was told of, if it was.
+/// Returns the farm in the default context file, if the user has logged in.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where it cannot be used any more.
+/// [`Failure::Usage`] if the context file or its certificate is unusable.
 pub fn of_login() -> Result<Option<Named>, Failure> {
     default_path().filter(|path| path.exists()).map(|path| load(&path)).transpose()
 }
 
-/// Whether a verb that names no farm may ask one.
+/// Whether the environment or a login selects a farm for commands that have no farm options.
 pub fn knows_a_farm() -> bool {
     said(&args::Farm::default(), variable).is_some() || default_path().is_some_and(|it| it.exists())
 }
 
-/// Where `stead login` writes the context unless told. None: there is no home.
+/// The default location of the context file. `None` if neither `XDG_CONFIG_HOME` nor `HOME` is set.
 pub fn default_path() -> Option<PathBuf> {
     let of = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     let config = of("XDG_CONFIG_HOME").map(PathBuf::from);
@@ -131,18 +133,20 @@ pub fn default_path() -> Option<PathBuf> {
     Some(config.join("steading").join("context.json"))
 }
 
-/// The farm of a context file.
+/// Returns the farm that a context file describes.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where the file, or what it says, is wrong.
+/// [`Failure::Usage`] if the file is unreadable or invalid.
 pub fn load(path: &Path) -> Result<Named, Failure> {
     let arguments = format!(" --context {}", quoted_path(path));
     named(Said { coordinator: None, context: Some(path.to_owned()), arguments })
 }
 
-/// The command line is stronger than the environment, and endpoints are stronger than
-/// those of a context, of which then only the certificate counts.
+/// Merges the command line with the environment, giving precedence to the command line.
+///
+/// Explicit endpoints override the endpoints in a context file. The file then provides only the
+/// certificate.
 fn said(farm: &args::Farm, variable: impl Fn(&str) -> Option<String>) -> Option<Said> {
     let of_environment = || variable(COORDINATOR).filter(|_| farm.context.is_none());
     let coordinator = farm.coordinator.clone().or_else(of_environment);
@@ -157,10 +161,10 @@ fn said(farm: &args::Farm, variable: impl Fn(&str) -> Option<String>) -> Option<
 fn named(said: Said) -> Result<Named, Failure> {
     let is_secure = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tls(_));
     let named = said.coordinator.as_deref().map(Endpoint::read_all).transpose()?;
-    // A certificate is only for those who ask for one.
+    // Load the context's certificate only if an endpoint may use TLS.
     let wants = named.as_ref().is_none_or(|endpoints| endpoints.iter().any(is_secure));
     let context = said.context.as_deref().filter(|_| wants).map(Context::load).transpose()?;
-    // Who names a coordinator of the farm that they are logged in to.
+    // Use the certificate from `stead login` if an explicit endpoint belongs to that login's farm.
     let context = context.or_else(|| {
         let login =
             Context::load(&default_path().filter(|_| std::env::var_os(PIN).is_none())?).ok()?;

@@ -1,4 +1,4 @@
-//! `stead coordinator`: decides who runs what, and serves the cache.
+//! `stead coordinator`: starts a coordinator, which schedules jobs and serves the cache.
 
 mod listen;
 mod page;
@@ -27,20 +27,20 @@ use crate::out;
 use crate::signals::Signals;
 use listen::{Address, Listener, bind};
 
-/// How long the removal of sockets may take: the next start does it again.
+/// Timeout for deleting the Unix sockets at shutdown. The next start deletes any that remain.
 const REMOVE_MAX: Duration = Duration::from_secs(1);
 
-/// The socket in the data directory on which admins are served.
+/// File name of the admin socket in the data directory.
 pub const ADMIN_SOCKET: &str = "admin.sock";
 
-/// Of the data directory, where this makes it.
+/// Permissions of a newly created data directory.
 const DATA_DIR_MODE: u32 = 0o750;
 
-/// Serves until it is told to stop.
+/// Runs the coordinator until it receives a signal.
 ///
 /// # Errors
 ///
-/// [`Failure`] for an address that may not be listened on, and where it cannot start.
+/// [`Failure`] if a listen address is not allowed or the coordinator cannot start.
 pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<Ended, Failure> {
     let addresses: Vec<Address> = args
         .listen
@@ -65,19 +65,21 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     let data_dir = std::path::absolute(&config.data_dir)?;
     config.data_dir.clone_from(&data_dir);
     let (addresses, socket) = with_admin_socket(addresses, &data_dir);
-    // The socket lies in it, and is bound first.
+    // Create the data directory now, because the admin socket is bound in it before the coordinator
+    // starts.
     make_data_dir(&data_dir)?;
     crate::host::check_store(&data_dir)?;
     open_files(u64::MAX);
     let mut signals = Signals::catch()?;
-    // Bound first, so that the others can be told where this one is, whatever port it got.
+    // Bind before starting, so that the advertised address contains the actual port even if the
+    // user passed port 0.
     let mut listeners = Vec::new();
     for address in &addresses {
         let (endpoint, listener) = bind(address).await?;
         config.advertise.get_or_insert_with(|| endpoint.clone());
         listeners.push((endpoint, listener));
     }
-    // Before it starts, which may take minutes where it joins others.
+    // Serve metrics and health checks during startup, because joining a cluster can take minutes.
     let (started, mut observing) = (Arc::new(Started::default()), JoinSet::new());
     if let Some(address) = shown {
         let (observer, started) = (Observer::listen(address).await?, Arc::clone(&started));
@@ -85,14 +87,14 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     }
     let coordinator = tokio::select! {
         started = Coordinator::start(config) => Arc::new(started?),
-        // One that joins may wait for the others for minutes. What is half made the next
-        // start goes on with, as behind a kill.
+        // Allow an interrupt while the coordinator waits to join. The next start resumes an
+        // incomplete join, as it does after a crash.
         () = signals.next() => {
             remove_sockets(&addresses);
             return Ok(Ended::Interrupted);
         }
     };
-    // Set once.
+    // Cannot fail, because the value is set only here.
     let _ = started.0.set(Arc::downgrade(&coordinator));
     (edition.started)(&coordinator, &data_dir);
     let stop = CancellationToken::new();
@@ -122,14 +124,14 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
         out::line(format_args!("listening on {endpoint}"))?;
     }
     if let Some(socket) = socket {
-        // For people, once: whoever reads the answer by program looks at stdout.
+        // Print this first-start hint to stderr, because scripts parse stdout.
         eprintln!(
             "to administer the farm from another machine, create a join token for an admin:\n  \
              stead token create --role admin --name NAME --coordinator unix:{}",
             socket.display()
         );
     }
-    // A signal, or a listener that ends before it is told to.
+    // Wait for a signal, or for a listener to stop unexpectedly.
     let early = tokio::select! {
         () = signals.next() => Ok(()),
         Some(ended) = serving.join_next() => match ended {
@@ -141,7 +143,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     stop.cancel();
     while serving.join_next().await.is_some() {}
     observing.shutdown().await;
-    // Where the disk hangs this does, too.
+    // Use a timeout, because deleting a file blocks if the disk hangs.
     let removed = blocking(move || remove_sockets(&addresses));
     let _ = tokio::time::timeout(REMOVE_MAX, removed).await;
     let stopped = match Arc::try_unwrap(coordinator) {
@@ -150,12 +152,13 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
             "cannot stop the coordinator, because a listener is still using it"
         )),
     };
-    // Where the replica has stopped, a listener knows only that, and not why.
+    // Prefer the coordinator's error. If the replica has failed, a listener's error does not
+    // include the cause.
     stopped.and(early)?;
     Ok(Ended::Success)
 }
 
-/// The coordinator, once it has started.
+/// Gives the metrics server access to the coordinator once the coordinator has started.
 #[derive(Default)]
 struct Started(OnceLock<Weak<Coordinator>>);
 
@@ -175,7 +178,7 @@ impl Observed for Arc<Started> {
     }
 }
 
-/// Best effort: the next one to listen there removes it, too.
+/// Deletes the Unix sockets. Errors are ignored, because the next start replaces stale sockets.
 fn remove_sockets(addresses: &[Address]) {
     for address in addresses {
         if let Address::Unix(path) = address {
@@ -184,7 +187,7 @@ fn remove_sockets(addresses: &[Address]) {
     }
 }
 
-/// The settings of the file, if there is one, and over them what the command line says.
+/// Loads the configuration file, if any, and applies the command-line options on top.
 fn config(args: args::Coordinator) -> Result<Config, Failure> {
     let mut config = match (&args.config, args.data_dir) {
         (Some(file), dir) => Config::load(file, dir).map_err(Failure::Usage)?,
@@ -222,7 +225,8 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// What is said of the other coordinators can be, before anything is made of it.
+/// Validates the join endpoints, the join token and the advertised address before any state is
+/// created.
 fn check_others(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
     for endpoint in config.join.iter().chain(&config.advertise) {
         endpoint.parse::<Endpoint>().map_err(Failure::usage)?;
@@ -239,7 +243,7 @@ fn check_others(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
         }
         _ => (),
     }
-    // Whoever is told of it would look for this coordinator on his own machine.
+    // A wildcard address cannot be advertised, because each peer would connect to its own machine.
     match addresses.first() {
         Some(Address::Tls(authority))
             if config.advertise.is_none()
@@ -255,18 +259,21 @@ fn check_others(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
     }
 }
 
-/// Whether a text is a join token at all.
+/// Checks the syntax of a join token.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`], without the text, which may be most of a secret.
+/// [`Failure::Usage`] if the token is malformed. The message omits the text, which may contain most
+/// of a secret.
 pub fn check_token(text: &str) -> Result<(), Failure> {
     let token = text.parse::<JoinToken>();
     token.map(drop).map_err(|error| Failure::usage(format!("invalid join token: {error}")))
 }
 
-/// What lies in it are sources, logs and the state: for the group that may operate it at most.
-/// A new one is ignored by git, so that its keys are in no commit and no source that is submitted.
+/// Creates the data directory if it does not exist.
+///
+/// The directory holds sources, logs and the farm's state, so only its owner and group get access.
+/// A `.gitignore` keeps its private keys out of commits and submitted sources.
 pub(crate) fn make_data_dir(dir: &Path) -> Result<(), Failure> {
     if dir.is_dir() {
         return Ok(());
@@ -276,16 +283,20 @@ pub(crate) fn make_data_dir(dir: &Path) -> Result<(), Failure> {
     Ok(made.with_context(|| format!("cannot create `{}`", dir.display()))?)
 }
 
-/// Every agent and client is an open file or two, and a shell's limit is a thousand. Best
-/// effort: with fewer, those that come last wait.
+/// Raises the soft limit on open files to `wanted`, or to the hard limit if that is lower.
+///
+/// Each connected agent or client uses one or two file descriptors, and a shell's default limit is
+/// about 1,000. Errors are ignored, because a low limit only makes new connections wait.
 pub(crate) fn open_files(wanted: u64) {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(wanted.min(hard)), hard);
     }
 }
 
-/// Whoever listens for members is also to be reached by an admin of this machine, who
-/// makes the first join token. Says where, before anybody was made one.
+/// Adds the admin socket if the coordinator listens on TLS and has no Unix socket. A local admin
+/// needs a Unix socket to create the first join token.
+///
+/// Also returns the socket's path on the first start, so that the caller can print a hint.
 fn with_admin_socket(
     mut addresses: Vec<Address>,
     data_dir: &Path,
@@ -323,7 +334,7 @@ mod tests {
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(&data) & 0o027, 0);
         assert_eq!(std::fs::read_to_string(data.join(".gitignore")).unwrap(), "*\n");
-        // One that is there is its owner's business.
+        // An existing directory is left unchanged.
         make_data_dir(dir.path()).unwrap();
         assert!(!dir.path().join(".gitignore").exists());
         std::fs::set_permissions(&data, std::fs::Permissions::from_mode(0o755)).unwrap();

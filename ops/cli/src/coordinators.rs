@@ -1,10 +1,14 @@
-//! The coordinators of a farm, and the one connection that is kept to one of them.
+//! A connection to a farm that fails over between the farm's coordinators.
 //!
-//! Any replica answers any request, so that one connection is enough, but for [`uploads`]. When it breaks,
-//! the next endpoint is tried first, and while it does not answer, the one behind it as
-//! well; when the replica at its other end is alive but of
-//! no use (cut off from the others, or itself looking for the leader), the connection
-//! is given up, which breaks whatever else goes over it: all of that resumes.
+//! Any replica can serve any request, so the client keeps a single connection. Only [`transfers`]
+//! opens a second one.
+//!
+//! When the connection breaks, the client tries the next endpoint. If that endpoint is slow to
+//! respond, the client tries the following endpoints in parallel.
+//!
+//! The client also closes the connection if the replica is running but cannot serve requests, for
+//! example because it is partitioned or has no leader. Closing interrupts the other requests on the
+//! connection, and those requests are retried.
 
 mod addresses;
 mod unreached;
@@ -39,77 +43,79 @@ use crate::leaving::{Leaving, leaving};
 use crate::out::tell_line;
 use crate::services::{Pipelines, Service};
 
-/// How long one endpoint may take to answer a connection attempt: a coordinator that is
-/// stopped lets it be opened, and says nothing.
+/// Timeout for connecting to one endpoint. A suspended coordinator process accepts connections but
+/// never responds.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
-/// Or twice as long as the last one took, up to this: a handshake goes three times through a full line's queue.
+/// On a slow network, the connect timeout grows to twice the duration of the previous attempt, up
+/// to this limit. A handshake passes through a congested link's queue three times.
 const SLOW_ATTEMPT_MAX: Duration = Duration::from_secs(8);
 
-/// How long an endpoint is waited for alone, before the next one is tried beside it.
+/// How long the client waits for one endpoint before it also tries the next endpoint.
 const ALONE_MAX: Duration = Duration::from_millis(300);
 
-/// How long a connection waits for the renewal of a certificate.
+/// How long a new connection waits for the client certificate to be renewed.
 const RENEWAL_MAX: Duration = Duration::from_secs(5);
 
-/// A connection on which something is waited for is asked for a sign of life this
-/// often, and given up when none comes for as long.
+/// Interval between HTTP/2 keepalive pings while a request is pending. Also the timeout for the
+/// reply to a ping.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// So many times in all a replica may say that it knows no leader before another one is
-/// asked.
+/// The client switches to another replica after this many "no leader" responses on one connection.
 const REFUSALS_MAX: u32 = 2;
 
-/// A farm's coordinators. Clones share the connection.
+/// A client for the coordinators of one farm. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Coordinators {
     channel: Channel,
     route: Arc<Route>,
 }
 
-/// Where to connect next.
+/// The known endpoints, the credentials and the failover state.
 #[derive(Debug, Default)]
 struct Route {
-    /// None: the connection is to this process, and there is no other.
+    /// The configured endpoints. Empty if the coordinator runs in this process.
     endpoints: Vec<Endpoint>,
-    /// Who this is, for those that ask.
+    /// The client certificate for TLS endpoints.
     identity: Option<Arc<Identity>>,
-    /// Or who gets one for a while, again and again.
+    /// Provides short-lived certificates in place of `identity` when the client authenticates with
+    /// OIDC.
     guest: Option<Guest>,
-    /// The file that names the endpoints: it is brought up to date with each renewal.
+    /// The context file, whose endpoint list is updated each time the certificate is renewed.
     context: Option<PathBuf>,
-    /// It is that of a `stead run`, and no farm's.
+    /// True if the coordinator belongs to a `stead run` process instead of a farm.
     is_local: bool,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The endpoint that is tried first, by its number.
+    /// Index of the endpoint to try first.
     next: usize,
-    /// Where the leader was said to be. Tried before all others, once.
+    /// The leader's endpoint as reported by a replica. The next connection attempt tries this
+    /// endpoint first.
     hint: Option<Endpoint>,
-    /// Tried after those that the user named.
+    /// Endpoints discovered from the farm, which are listed after the configured endpoints.
     learned: Vec<Endpoint>,
-    /// The one behind the connection.
+    /// The endpoint of the current connection.
     current: Option<Endpoint>,
-    /// How long it took the last time to open one, or to fail at that.
+    /// How long the previous connection attempt took to succeed or fail.
     opened_in: Duration,
-    /// Counts connections.
+    /// Sequence number of the current connection.
     connection: u64,
-    /// Requests over this one that were refused for want of a leader.
+    /// Number of requests on the current connection that failed because there was no leader.
     refusals: u32,
-    /// Breaks the connection.
+    /// Cancelling this token closes the current connection.
     leave: CancellationToken,
 }
 
 impl Coordinators {
-    /// Those that listen there. Nothing is connected before the first request.
+    /// Creates a client for `endpoints`. The client connects on the first request.
     pub fn new(endpoints: Vec<Endpoint>, identity: Option<Arc<Identity>>) -> Self {
         Self::along(Route { endpoints, identity, ..Route::default() })
     }
 
-    /// The same for those that a context file names.
+    /// Like [`Self::new`], but keeps the endpoints in the context file up to date.
     pub fn of_context(
         endpoints: Vec<Endpoint>,
         identity: Option<Arc<Identity>>,
@@ -118,12 +124,13 @@ impl Coordinators {
         Self::along(Route { endpoints, identity, context, ..Route::default() })
     }
 
-    /// The same for who has no certificate of their own.
+    /// Like [`Self::new`], for a client that authenticates with OIDC instead of a stored
+    /// certificate.
     pub fn of_guest(endpoints: Vec<Endpoint>, guest: Guest) -> Self {
         Self::along(Route { endpoints, guest: Some(guest), ..Route::default() })
     }
 
-    /// That of a `stead run` in another process.
+    /// Creates a client for the coordinator of a `stead run` in another process.
     pub fn of_local_run(socket: PathBuf) -> Self {
         Self::along(Route {
             endpoints: vec![Endpoint::Unix(socket)],
@@ -132,7 +139,8 @@ impl Coordinators {
         })
     }
 
-    /// Writes the farm's coordinators into the context whose certificate this shows, if there is one.
+    /// Updates the endpoints in the context file from `members`. Does nothing unless the client
+    /// uses that file's certificate and only TLS endpoints.
     pub fn note_members(&self, members: &[v1::ClusterMember]) {
         let Route { context, identity, endpoints, .. } = &*self.route;
         let is_its_farm =
@@ -140,12 +148,12 @@ impl Coordinators {
         context.iter().filter(|_| is_its_farm).for_each(|path| addresses::note(path, members));
     }
 
-    /// Whether it is that of a `stead run`.
+    /// Whether the coordinator belongs to a `stead run` in another process.
     pub fn is_of_local_run(&self) -> bool {
         self.route.is_local
     }
 
-    /// How long they may be away while a run is followed.
+    /// How long to wait for unreachable coordinators while following a run.
     pub fn away_max(&self) -> Duration {
         if self.route.is_local { LOCAL_AWAY_MAX } else { AWAY_MAX }
     }
@@ -162,12 +170,12 @@ impl Coordinators {
         Self { channel, route }
     }
 
-    /// The one at the other end of this channel.
+    /// Creates a client for a coordinator in this process.
     pub fn here(channel: Channel) -> Self {
         Self { channel, route: Arc::default() }
     }
 
-    /// The farm's coordinators are these by now.
+    /// Records the farm's current endpoints as additional failover targets.
     pub fn learn(&self, endpoints: &[String]) {
         let all = endpoints.iter().filter_map(|it| it.parse().ok());
         let is_new =
@@ -177,40 +185,41 @@ impl Coordinators {
         }
     }
 
-    /// The channel to whichever of them answers.
+    /// The gRPC channel, which connects to any responsive coordinator.
     pub fn channel(&self) -> Channel {
         self.channel.clone()
     }
 
-    /// The client of the `Pipelines` service.
+    /// A client for the `Pipelines` service.
     pub fn pipelines(&self) -> Pipelines {
         Pipelines::over(self.channel())
     }
 
-    /// The blobs behind them.
+    /// A client for the farm's blob store.
     pub fn blobs(&self) -> Blobs {
         Blobs::Remote(RemoteBlobs::new(self.channel(), String::new()))
     }
 
-    /// The number of the connection that the next request takes, for [`Coordinators::refused`].
+    /// The sequence number of the current connection. Pass it to [`Coordinators::report_error`] if
+    /// a request fails.
     pub fn connection(&self) -> u64 {
         self.route.state.lock().connection
     }
 
-    /// The request that was made over this connection was answered so: whether another
-    /// replica is to be tried is decided here. Whoever comes second changes nothing.
+    /// Reports that a request on `connection` failed, which may trigger a failover. Has no effect
+    /// if that connection has already been replaced.
     pub fn refused(&self, connection: u64, status: &Status) {
         if status.code() == Code::Unavailable && !steading_cas::budget::is_busy(status) {
             self.route.leave(connection, leader::leader_of(status));
         }
     }
 
-    /// One call, made again where no coordinator answered: every change can be repeated. `what` it
-    /// is for, for messages.
+    /// Calls `method` with the default retry timeout, and converts an error into a message for the
+    /// user. `what` describes the operation in that message. The request must be safe to repeat.
     ///
     /// # Errors
     ///
-    /// [`Failure`] where the farm refuses, or does not answer.
+    /// [`Failure`] if the farm is unreachable or rejects the request.
     pub async fn ask<S: Service, R: Clone, T>(
         &self,
         what: &str,
@@ -220,11 +229,11 @@ impl Coordinators {
         self.call(FIRST_ANSWER_MAX, request, method).await.map_err(|it| S::failure(what, it))
     }
 
-    /// Makes the call, again and again while no replica can answer, for at most `bound`.
+    /// Calls `method`, and retries transient errors for up to `timeout`.
     ///
     /// # Errors
     ///
-    /// What another try would not change, or the last of them.
+    /// The first permanent error, or the last transient error.
     pub async fn call<S: Service, R: Clone, T>(
         &self,
         bound: Duration,
@@ -236,11 +245,11 @@ impl Coordinators {
         self.call_over(bound, once).await
     }
 
-    /// The same for whatever is asked over the channel.
+    /// Like [`Self::call`], for a closure that makes any number of requests on the channel.
     ///
     /// # Errors
     ///
-    /// What another try would not change, or the last of them.
+    /// The first permanent error, or the last transient error.
     pub async fn call_over<T, F>(
         &self,
         bound: Duration,
@@ -256,7 +265,8 @@ impl Coordinators {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => {
                     self.refused(connection, &status);
-                    // Somebody has to make room: that is said before long.
+                    // Report exhausted resources early, because an operator may have to free up
+                    // space.
                     let bound = match status.code() {
                         Code::ResourceExhausted => bound.min(FIRST_ANSWER_MAX),
                         _ => bound,
@@ -270,11 +280,11 @@ impl Coordinators {
     }
 }
 
-/// Does something with blobs, again and again while it may yet go well, for at most `bound` in each outage.
+/// Runs a blob operation and retries transient errors. `timeout` applies to each outage separately.
 ///
 /// # Errors
 ///
-/// What another try would not change, or the last of them.
+/// The first permanent error, or the last transient error.
 pub(crate) async fn with_blobs<T, F>(
     bound: Duration,
     mut attempt: impl FnMut() -> F,
@@ -303,9 +313,11 @@ where
 }
 
 impl Route {
-    /// A connection to the first endpoint that answers, with a certificate that is not due.
+    /// Connects to the first endpoint that responds, and renews the client certificate if renewal
+    /// is due.
     async fn connect(&self) -> io::Result<Leaving> {
-        // While nobody answers, that is the trouble, and not the certificate.
+        // Connect before renewing, so that an unreachable farm is not reported as a certificate
+        // problem.
         let mut opened = self.open(self.candidates()).await?;
         if let Some(identity) = self.identity.as_ref().filter(|identity| tls::is_due(identity)) {
             drop(opened);
@@ -316,7 +328,10 @@ impl Route {
         Ok(self.connected(endpoint, next, stream))
     }
 
-    /// Fails with `PermissionDenied` only where all are sockets that this user may not use.
+    /// Tries the candidates with staggered starts and returns the first connection that opens.
+    ///
+    /// The error kind is `PermissionDenied` only if every candidate is a Unix socket that the user
+    /// may not access.
     async fn open(
         &self,
         candidates: Vec<(Endpoint, usize)>,
@@ -339,22 +354,25 @@ impl Route {
                 None if attempts.is_empty() => return Err(failed),
                 None => (),
             }
-            // An attempt that is too late is dropped with the others.
+            // Pending attempts are aborted when this function returns.
             let alone = tokio::time::sleep(ALONE_MAX);
             let ended = tokio::select! {
                 Some(ended) = attempts.join_next() => ended.map_err(io::Error::other)?,
                 () = alone, if candidates.len() > 0 => continue,
             };
-            // The first to end tells of the line: one that has refused may be back in a moment.
+            // Estimate the network latency from the first attempt that finishes. An endpoint that
+            // refused the connection may be back shortly, so the next timeout should stay short.
             self.state.lock().opened_in = *first_ended.get_or_insert_with(|| began.elapsed());
             match ended {
                 (endpoint, next, Ok(stream)) => return Ok((endpoint, next, stream)),
                 (endpoint, _, Err(error)) => {
                     tracing::debug!(%endpoint, %error, "cannot reach a coordinator");
-                    // A packet filter says the same, and may not the next time.
+                    // A firewall also causes `PermissionDenied` on TCP, and that error may be
+                    // temporary.
                     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
                     are_forbidden &= is_denied && matches!(endpoint, Endpoint::Unix(_));
-                    // It says more than that others are away.
+                    // Keep an error about another farm's certificate, because it is more
+                    // informative than an unreachable endpoint.
                     if !tls::is_stranger(&failed) {
                         let kind = if is_denied && !are_forbidden {
                             io::ErrorKind::Other
@@ -372,11 +390,13 @@ impl Route {
         }
     }
 
-    /// Best effort: a certificate that is due is good for a while yet.
+    /// Renews the client certificate. A failure is only reported, because a certificate that is due
+    /// for renewal is usually still valid.
     async fn renew(&self, identity: &Arc<Identity>) {
         let endpoints = self.all().into_iter().map(|it| it.to_string());
         let endpoints: Vec<String> = endpoints.filter(|it| it.starts_with("https://")).collect();
-        // Without it nothing goes on.
+        // Wait longer if the certificate has expired, because no request can succeed without the
+        // renewal.
         let bound = if tls::is_over(identity) { FIRST_ANSWER_MAX } else { RENEWAL_MAX };
         let renewed = tokio::time::timeout(bound, tls::renew(identity, &endpoints)).await;
         match renewed {
@@ -386,7 +406,7 @@ impl Route {
                     addresses::note(path, &addresses::members(&farm()).await);
                 }
             }
-            // The farm answers the call itself in the same words.
+            // Print nothing, because the farm returns the same error for the actual request.
             Ok(Err(why)) if why.is_expired() => (),
             Ok(Err(why)) if tls::is_over(identity) => {
                 tell_line!(
@@ -413,7 +433,8 @@ impl Route {
         [&self.endpoints[..], &self.state.lock().learned].concat()
     }
 
-    /// In the order in which they are tried, each with the number of the one after it.
+    /// The endpoints in the order in which to try them, each paired with the index of the following
+    /// endpoint.
     fn candidates(&self) -> Vec<(Endpoint, usize)> {
         let all = self.all();
         let mut state = self.state.lock();
@@ -429,12 +450,13 @@ impl Route {
         state.current = Some(endpoint);
         state.connection += 1;
         state.refusals = 0;
-        // Uploads do not stay behind.
+        // Close the upload connection too, so that uploads move to the new coordinator.
         std::mem::take(&mut state.leave).cancel();
         leaving(stream, state.leave.clone())
     }
 
-    /// Gives the connection up, unless that was done before or there is no other place.
+    /// Records that `connection` could not serve a request. Closes the connection if the replica
+    /// named another leader, or if the replica has failed repeatedly and another endpoint exists.
     fn leave(&self, connection: u64, leader: Option<&str>) {
         let mut state = self.state.lock();
         if state.connection != connection {
@@ -443,7 +465,7 @@ impl Route {
         let hint = leader.and_then(|text| text.parse().ok());
         let hint =
             hint.filter(|hint| self.may_be_followed(hint) && Some(hint) != state.current.as_ref());
-        // Once may happen to any replica whose leader has just died.
+        // Tolerate one failure, which any replica can return just after its leader has died.
         state.refusals += 1;
         let is_lost =
             state.refusals >= REFUSALS_MAX && self.endpoints.len() + state.learned.len() > 1;
@@ -453,14 +475,13 @@ impl Route {
         }
     }
 
-    /// Whether a place that a replica named is no worse protected than those that the
-    /// user did.
+    /// Whether an endpoint reported by a replica is at least as secure as the configured endpoints.
     fn may_be_followed(&self, hint: &Endpoint) -> bool {
         self.endpoints.iter().any(|known| known.is_like(hint))
     }
 }
 
-/// One endpoint's chance to answer.
+/// Connects to one endpoint with a timeout.
 async fn attempt(
     endpoint: Endpoint,
     next: usize,
@@ -469,7 +490,8 @@ async fn attempt(
 ) -> (Endpoint, usize, io::Result<Stream>) {
     let opened = tokio::time::timeout(bound, endpoint.open(identity.as_deref())).await;
     let opened = opened.unwrap_or_else(|_| {
-        // A server of TLS waits for the client to speak.
+        // A plaintext connection to a TLS server times out, because the server waits for the TLS
+        // handshake.
         let why = match endpoint {
             Endpoint::Loopback(_) => "timed out (the coordinator may require https://)",
             Endpoint::Unix(_) | Endpoint::Tls(_) => "timed out",

@@ -1,4 +1,4 @@
-//! `stead cost`: what the jobs of each project cost in a month, and apart from that idle machines.
+//! `stead cost`: shows one month's cost of each project's jobs and of idle machines.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -25,11 +25,11 @@ pub struct Cost {
     pub json: bool,
 }
 
-/// Prints what a month cost.
+/// Prints the cost report for one month.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or the month is none.
+/// [`Failure`] if the farm is unreachable or the month is invalid.
 pub(crate) async fn run(args: Cost) -> Result<(), Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let request = v1::GetCostRequest { month: args.month.unwrap_or_default() };
@@ -62,7 +62,7 @@ fn as_text(cost: &v1::Cost) -> String {
         false => "",
     };
     let (month, jobs, idle) = (clean(&cost.month), sum(&cost.jobs), sum(&cost.idle));
-    // Not everybody is told of it.
+    // The farm omits idle costs for callers who are not allowed to see them.
     let idle = if cost.idle.is_empty() { String::new() } else { format!(", idle {idle:.2}") };
     let mut text = format!("{}{month}: jobs {jobs:.2}{idle}{unpriced}\n", table(&rows));
     for v1::Cap { project, cap, spent, unpriced_pools } in &cost.caps {

@@ -1,5 +1,7 @@
-//! Asks the web by the machine's `curl`, which knows its CAs and proxies. This program knows the
-//! farm's CAs alone.
+//! Makes HTTP requests by running the system's `curl`.
+//!
+//! `curl` uses the machine's CA certificates and proxy settings, whereas the client in this binary
+//! trusts only the farm's CAs.
 
 use std::process::Stdio;
 
@@ -9,20 +11,21 @@ use tonic::transport::Uri;
 
 use crate::text::clean;
 
-/// How long an answer may take, seconds, and how large it may be, bytes.
+/// Request timeout in seconds, and maximum response size in bytes.
 const ANSWER_S_MAX: &str = "20";
 const ANSWER_BYTES_MAX: &str = "262144";
 
-/// What is at the URL: https, or http on loopback. Redirections are not followed.
+/// Returns the response body of a GET request. Plain HTTP is allowed only for loopback addresses,
+/// and redirects are not followed.
 ///
 /// # Errors
 ///
-/// There is no `curl`, or no answer that says success.
+/// Fails if `curl` cannot run, the request fails, or the status is not 200.
 pub(crate) async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<String> {
     let uri: Uri = url.parse().unwrap_or_default();
     let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
     let mut curl = tokio::process::Command::new("curl");
-    // First, or it reads somebody's settings.
+    // `--disable` stops curl from reading `.curlrc`, but only if it is the first argument.
     curl.args(["--disable", "--silent", "--show-error", "--globoff", "--header", "@-"]);
     curl.args(["--max-time", ANSWER_S_MAX, "--max-filesize", ANSWER_BYTES_MAX]);
     match is_here {
@@ -32,7 +35,7 @@ pub(crate) async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<Strin
     curl.args(["--write-out", "\n%{http_code}", "--url", url]).kill_on_drop(true);
     let piped = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().context("cannot run `curl`; check that it is installed")?;
-    // Not among the arguments, which everybody on the machine sees.
+    // Pass the token on stdin, because other users can see a process's arguments.
     if let (Some(mut input), Some(bearer)) = (child.stdin.take(), bearer) {
         input.write_all(format!("Authorization: Bearer {bearer}\n").as_bytes()).await?;
     }

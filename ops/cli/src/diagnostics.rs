@@ -1,4 +1,4 @@
-//! How diagnostics of a pipeline look: the message, the line, a caret, a hint.
+//! Formats workflow errors and warnings, either like a compiler's diagnostics or as JSON.
 
 use std::fmt::Write as _;
 
@@ -8,11 +8,10 @@ use steading_pipeline::{Called, Diagnostic, Parsed};
 use crate::find::Found;
 use crate::text::clean;
 
-/// Longest part of a source line that is shown, characters; what does not fit a
-/// terminal's width helps nobody.
+/// Maximum number of characters shown from a source line, so that the line fits a terminal.
 const SHOWN_MAX: usize = 160;
 
-/// The diagnostic as people read it, with the source line where `text` has it:
+/// Formats a diagnostic for the terminal. Includes the source line if `text` contains that line.
 ///
 /// ```text
 /// error: main.yml:3:5: unknown key `step`
@@ -23,7 +22,7 @@ const SHOWN_MAX: usize = 160;
 pub fn render(diagnostic: &Diagnostic, text: &[u8]) -> String {
     let level = level(diagnostic);
     let Diagnostic { file, line, column, message, hint, .. } = diagnostic;
-    // Where the whole file is meant, its beginning is as good a place to look at.
+    // A diagnostic for the whole file has line 0. Point to the start of the file in that case.
     let (line, column) = (&(*line).max(1), &(*column).max(1));
     let mut out = format!("{level}: {}:{line}:{column}: {}\n", clean(file), clean(message));
     if let Some(source) = line_of(text, *line) {
@@ -39,12 +38,12 @@ pub fn render(diagnostic: &Diagnostic, text: &[u8]) -> String {
     out
 }
 
-/// `error` or `warning`.
+/// Returns `error` or `warning`.
 pub fn level(one: &Diagnostic) -> &'static str {
     if one.warning { "warning" } else { "error" }
 }
 
-/// As programs read it.
+/// Formats a diagnostic for `--json` output.
 pub fn as_json(one: &Diagnostic) -> Value {
     let Diagnostic { file, line, column, message, hint, .. } = one;
     json!({
@@ -53,10 +52,10 @@ pub fn as_json(one: &Diagnostic) -> Value {
     })
 }
 
-/// A file that was checked, with all texts that may be spoken of.
+/// The diagnostics for one file, together with all source texts that they can refer to.
 #[derive(Clone, Copy, Debug)]
 pub struct Checked<'a> {
-    /// The warnings of one that can run, or else all that is wrong.
+    /// `Ok` with the warnings if the file is valid, and otherwise `Err` with all diagnostics.
     pub said: Result<&'a [Diagnostic], &'a [Diagnostic]>,
     pub found: &'a Found,
     pub text: &'a [u8],
@@ -64,13 +63,14 @@ pub struct Checked<'a> {
     pub called: &'a Called,
 }
 
-/// [`Checked::said`] of a pipeline.
+/// Converts a parse result into the form of [`CheckedFile::check_result`].
 pub fn said(parsed: &Result<Parsed, Vec<Diagnostic>>) -> Result<&[Diagnostic], &[Diagnostic]> {
     parsed.as_ref().map(|parsed| &parsed.warnings[..]).map_err(Vec::as_slice)
 }
 
 impl<'a> Checked<'a> {
-    /// What is to say, each with the text that it is about, and whether it can run.
+    /// Returns each diagnostic with the text of the file that it refers to, and whether the checked
+    /// file is valid.
     pub fn all(self) -> (Vec<(Diagnostic, &'a [u8])>, bool) {
         let with_text = |mut one: Diagnostic| {
             if one.file == self.found.name {
@@ -84,7 +84,8 @@ impl<'a> Checked<'a> {
         (all.iter().cloned().map(with_text).collect(), self.said.is_ok())
     }
 
-    /// The same for people. Of the warnings at most `warnings_max` are said.
+    /// Formats all errors and up to `warnings_max` warnings. Also returns whether the file is
+    /// valid.
     pub fn told(self, warnings_max: usize) -> (String, bool) {
         let (diagnostics, good) = self.all();
         let (mut out, mut warnings) = (String::new(), 0);
@@ -115,10 +116,10 @@ fn line_of(text: &[u8], line: u32) -> Option<String> {
     Some(String::from_utf8_lossy(source).trim_end().to_owned())
 }
 
-/// The part of the line around the column, and how far into it the caret is.
+/// Returns the part of the line around `column`, and the caret's offset within that part.
 fn window(source: &str, column: u32) -> (String, usize) {
     let at = usize::try_from(column).unwrap_or(usize::MAX).saturating_sub(1);
-    // One character of the source is one column, so a tab is shown as one space.
+    // Columns count characters, so each tab is displayed as one space.
     let chars: Vec<char> =
         source.chars().map(|c| if c == '\t' || c.is_control() { ' ' } else { c }).collect();
     let at = at.min(chars.len());

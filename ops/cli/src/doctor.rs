@@ -1,4 +1,5 @@
-//! `stead doctor`: what this machine has for jobs, what it lacks, and how to get that.
+//! `stead doctor`: checks this machine for the tools and kernel features that jobs need, and
+//! suggests fixes.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -14,19 +15,20 @@ use crate::host;
 use crate::out;
 use crate::text::{clean, columns, folded};
 
-/// How long a program may take to say what it is.
+/// Timeout for a tool to print its version.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// First version of Podman that gives jobs engines, and the first that knows `passt`. Before 4.6, what
-/// fails under `docker run --rm` is taken for a success (its issue 18889).
+/// The oldest Podman version that supports per-job container engines, and the first major version
+/// that supports `passt`. Before 4.6, a failed `docker run --rm` is reported as a success (Podman
+/// issue 18889).
 const PODMAN_MIN: (u32, u32) = (4, 6);
 const PASST_SINCE: u32 = 5;
 
-/// What the network of containers wants that are not root's.
+/// Rootless containers need access to this device for networking.
 const TUN: &str = "/dev/net/tun";
 
-/// Settings of the kernel that keep people from making namespaces, with the value that does, and
-/// the one that lets them.
+/// Sysctls that can block unprivileged user namespaces, as (name, blocking value, permitting
+/// value).
 const BARS: [(&str, &str, &str); 3] = [
     ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
     ("kernel.unprivileged_userns_clone", "0", "1"),
@@ -40,11 +42,11 @@ pub struct Doctor {
     pub json: bool,
 }
 
-/// Something that jobs may want.
+/// The result of checking for one tool or kernel feature.
 #[derive(Debug, serde::Serialize)]
 struct Finding {
     name: &'static str,
-    /// What jobs can do with it, and cannot without.
+    /// The functionality that depends on this tool or feature.
     gives: &'static str,
     #[serde(flatten)]
     state: State,
@@ -53,7 +55,7 @@ struct Finding {
 #[derive(Debug, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
-    /// Which one.
+    /// Available. The string describes what was found, such as a version or a path.
     Found(String),
     Missing {
         why: String,
@@ -61,11 +63,11 @@ enum State {
     },
 }
 
-/// Looks at everything, and tells it.
+/// Runs all checks and prints the results.
 ///
 /// # Errors
 ///
-/// [`Failure::Farm`] where nothing can be tried here: there is no room for a temporary file.
+/// [`Failure::Farm`] if the temporary directory for the checks cannot be created.
 pub(crate) async fn run(args: Doctor) -> Result<(), Failure> {
     let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
     let findings = [
@@ -129,7 +131,7 @@ async fn docker() -> Finding {
     Finding { name: "docker", gives: "steps that run `docker`", state }
 }
 
-/// Agents can give each job an engine to itself.
+/// Checks whether an agent can give each job its own container engine.
 async fn podman() -> Finding {
     let state = match own_engines().await {
         Ok(version) => State::Found(version),
@@ -139,7 +141,8 @@ async fn podman() -> Finding {
     Finding { name: "podman", gives, state }
 }
 
-/// The version of what runs engines for jobs; or why it cannot, and what helps.
+/// Returns Podman's version if Podman can run per-job container engines. Otherwise returns the
+/// problem and a suggested fix.
 pub(crate) async fn own_engines() -> Result<String, (String, String)> {
     let needs = "install Podman 4.6 or later and slirp4netns (with Podman 5, passt also works)";
     let said = answer("podman", &["--version"]).await.map_err(|why| (why, needs.to_owned()))?;
@@ -166,7 +169,7 @@ pub(crate) async fn own_engines() -> Result<String, (String, String)> {
     }
 }
 
-/// Cached steps run in namespaces of their own.
+/// Checks whether cached steps can run in their own Linux namespaces.
 fn isolation(scratch: &Path) -> Result<Finding, Failure> {
     let state = match sandbox::support(&host::program()?, scratch) {
         Support::Enforced => State::Found("Linux namespaces".to_owned()),
@@ -203,7 +206,7 @@ fn control_groups() -> Result<Finding, Failure> {
     Ok(Finding { name: "control groups", gives: "memory and CPU limits for jobs", state })
 }
 
-/// The first line that a program says.
+/// Runs a program and returns the first non-empty line of its output.
 async fn answer(program: &str, words: &[&str]) -> Result<String, String> {
     let mut command = tokio::process::Command::new(program);
     command.args(words).stdin(Stdio::null()).kill_on_drop(true);

@@ -1,4 +1,5 @@
-//! `stead door`: the farm's cache for the build tools of this machine.
+//! `stead door`: runs the cache proxy, through which build tools on this machine use the farm's
+//! cache.
 
 use std::io::IsTerminal as _;
 use std::net::SocketAddr;
@@ -30,28 +31,30 @@ use crate::out::tell_line;
 use crate::signals::Signals;
 use crate::text::clean;
 
-/// Where a door listens unless it is told otherwise.
+/// The default listen address of the cache proxy.
 pub const ADDRESS: &str = "127.0.0.1:7007";
 
-/// Tokens that open a person's doors: those of their last logins, so that lines which they once copied go on working.
+/// Number of proxy tokens that stay valid. Each login adds a token, and older tokens are kept so
+/// that existing build tool settings continue to work.
 const TOKENS_MAX: usize = 16;
 
-/// Their file has this ending in place of the context's.
+/// Extension of the token file, which is stored next to the context file.
 const TOKENS: &str = "door";
 
-/// And this one that of the secret of trusted doors.
+/// Extension of the file with the secret for `--trusted` proxies.
 const TRUSTED: &str = "trusted-door";
 
-/// How long the farm may take to say what the caller may do. A door opens without it, too.
+/// Timeout for looking up the caller's permissions. The proxy starts even if the lookup times out.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// How long the end waits for what tools have put.
+/// How long shutdown waits for pending uploads.
 const DRAIN_MAX: Duration = Duration::from_secs(300);
 
-/// The same trouble is told at most so often.
+/// Minimum interval between warnings about failed transfers.
 const TOLD_EVERY: Duration = Duration::from_secs(30);
 
-/// How often the farm is asked for its coordinators, and how often the door looks whether its folder is there.
+/// Intervals for refreshing the coordinator endpoints, and for checking that the proxy's directory
+/// still exists.
 const FOLLOW_EVERY: Duration = Duration::from_secs(60);
 const KEEP_EVERY: Duration = Duration::from_secs(2);
 
@@ -89,11 +92,12 @@ pub struct Door {
     farm: Farm,
 }
 
-/// Serves until it is told to stop, and then until the farm has what tools put, or a second signal.
+/// Serves until a signal arrives, and then finishes the pending uploads. A second signal exits
+/// immediately.
 ///
 /// # Errors
 ///
-/// [`Failure`] where it cannot listen, or the farm says that there is no such project.
+/// [`Failure`] if the address cannot be bound or the project does not exist.
 pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     if !args.listen.ip().is_loopback() {
         return Err(Failure::usage(format!(
@@ -106,7 +110,8 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     if let Some((tool, (address, token))) = tool.zip(of_job(&args)) {
         return out::print(tool.lines(address, &token)).map(|()| Ended::Success);
     }
-    // Beside the context, if a login has left them there: it may lie where nobody can write.
+    // Use the token file next to the selected context file only if a login has created it, because
+    // that directory may be read-only.
     let named =
         args.farm.context.clone().or_else(|| std::env::var_os(context::CONTEXT).map(PathBuf::from));
     let named = named.filter(|context| context.with_extension(TOKENS).exists());
@@ -186,14 +191,15 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     Ok(if is_drained { Ended::Success } else { Ended::Interrupted })
 }
 
-/// The door of the job that asks, unless it names another.
+/// Inside a job, returns the address and token of the job's own cache proxy. Returns `None` if
+/// `--trusted` or `--listen` selects another proxy.
 fn of_job(args: &Door) -> Option<(SocketAddr, String)> {
     let address = std::env::var(URL_VARIABLE).ok()?.strip_prefix("http://")?.parse().ok()?;
     let token = std::env::var(TOKEN_VARIABLE).ok()?;
     (!args.trusted && args.listen.to_string() == ADDRESS).then_some((address, token))
 }
 
-/// The configuration of all tools, for who joins with this token.
+/// The settings of all supported build tools, for the user who logs in with `join_token`.
 pub fn lines_for(join_token: &str) -> String {
     let (address, token) = (ADDRESS.parse().expect("it is an address"), token_of(join_token));
     let lines = |it: &steading_cas::door::Tool| {
@@ -202,11 +208,12 @@ pub fn lines_for(join_token: &str) -> String {
     TOOLS.iter().map(lines).collect()
 }
 
-/// What opens this person's doors, the newest first; that of `join_token` is among them from now on.
+/// Returns the tokens that this user's cache proxies accept, newest first. Adds the token derived
+/// from `join_token`, or a random token if none exists yet.
 ///
 /// # Errors
 ///
-/// [`Failure`] where their file cannot be written.
+/// [`Failure`] if the token file cannot be written.
 pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, Failure> {
     let path = context.with_extension(TOKENS);
     let known = std::fs::read_to_string(&path).unwrap_or_default();
@@ -227,8 +234,14 @@ pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, F
     Ok(tokens)
 }
 
-/// The build of a pull request may find a trusted door at the port of its own: its lines must not open that, nor tell
-/// what does. So this is made of a secret that is never printed. A door and its `--lines` may begin at once.
+/// Returns the token for a `--trusted` proxy, which is derived from a separate secret that is never
+/// printed.
+///
+/// A pull request build may find a trusted proxy on the port that it normally uses. The build's own
+/// token must not give access to that proxy or reveal the trusted token.
+///
+/// The secret is created atomically, because the proxy and `stead door --lines` may start at the
+/// same time.
 fn trusted_token(context: &Path, project: &str) -> Result<String, Failure> {
     let path = context.with_extension(TRUSTED);
     let make = |folder: &Path| {
@@ -255,7 +268,7 @@ fn trusted_token(context: &Path, project: &str) -> Result<String, Failure> {
     Ok(token_of(&format!("{project}\n{secret:?}")))
 }
 
-/// Tells nothing of what it is made of.
+/// Derives a proxy token with a one-way hash, so that the token does not reveal `secret`.
 fn token_of(secret: &str) -> String {
     short_hash(&format!("opens a door\n{}", secret.trim()))
 }
@@ -264,13 +277,15 @@ fn short_hash(text: &str) -> String {
     digest_of(DigestFunction::Blake3, text.as_bytes()).hash_hex()[..40].to_owned()
 }
 
-/// What the caller may do there, in words.
+/// Looks up the caller's permissions in the project, and returns a description of the caller's
+/// cache access.
 async fn may(coordinators: &Coordinators, args: &Door) -> Result<&'static str, Failure> {
     let request = v1::ListProjectsRequest { name: args.project.clone(), ..Default::default() };
     let mut client = ProjectsClient::new(coordinators.channel());
     let ask = async {
         match client.list_projects(request).await {
-            // A farm that serves as a cache alone has no run that would make it.
+            // Create the default project. On a farm that is used only as a cache, no run would
+            // create it.
             Err(status) if status.code() == tonic::Code::NotFound && args.project == "default" => {
                 let request = v1::OpenProjectRequest { name: args.project.clone() };
                 client.open_project(request).await.map(tonic::Response::into_inner)
@@ -316,7 +331,8 @@ async fn tell_troubles(door: &Served) -> std::convert::Infallible {
     std::future::pending().await
 }
 
-/// A door outlives the coordinators that its login knew.
+/// Periodically refreshes the coordinator endpoints, because a proxy may outlive the coordinators
+/// in the context file.
 async fn follow(coordinators: &Coordinators) -> std::convert::Infallible {
     loop {
         coordinators.learn(&crate::coordinators::addresses(coordinators, true).await);
@@ -324,7 +340,8 @@ async fn follow(coordinators: &Coordinators) -> std::convert::Infallible {
     }
 }
 
-/// People clear `~/.cache`. Ends where the folder cannot be had again.
+/// Re-creates and locks the proxy's directory if it is deleted, for example when the user clears
+/// `~/.cache`. Returns only if that fails.
 async fn keep(dir: &Path, mut held: std::fs::File) -> Failure {
     loop {
         tokio::time::sleep(KEEP_EVERY).await;

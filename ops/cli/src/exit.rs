@@ -1,4 +1,5 @@
-//! How the command ends, as a program that called it sees it.
+//! The outcomes and errors of a command, their exit codes, and the redaction of secrets from error
+//! messages.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -13,37 +14,37 @@ use crate::find::FindError;
 use crate::text::{columns, folded};
 use crate::{diagnostics, offered};
 
-/// How a verb ended that did what it was asked.
+/// The outcome of a command that finished without an error of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// Done, and the run, if there is one, succeeded.
+    /// The command succeeded, and so did its run, if it had one.
     Success,
-    /// The pipeline failed, or someone else cancelled it.
+    /// The run failed, or another user or run cancelled it.
     RunFailed,
-    /// The run failed by the farm's own fault: no job of it did.
+    /// The run failed because of the farm's infrastructure, and not because of a job's steps.
     FarmFailed,
-    /// A person or the system asked this process to stop.
+    /// A signal interrupted the command.
     Interrupted,
 }
 
-/// Why a verb could not do what it was asked.
+/// An error that prevented a command from completing.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The caller's mistake: bad usage, a bad pipeline, a run that does not exist.
+    /// A user error, such as an invalid option, an invalid workflow or an unknown run.
     #[error("{0:#}")]
     Usage(anyhow::Error),
-    /// The caller's mistake, and everything about it has been printed already. The gist is for `--json`.
+    /// A user error whose details have already been printed. The string is a summary for `--json`.
     #[error("{0}")]
     Printed(String),
-    /// Likewise, of a pipeline.
+    /// An invalid workflow whose diagnostics have already been printed.
     #[error("{}", .0.iter().find(|it| !it.warning).map(ToString::to_string).unwrap_or_default())]
     Pipeline(Vec<Diagnostic>),
-    /// The farm's own fault, or this machine's.
+    /// A failure of the farm or of this machine.
     #[error("{0:#}")]
     Farm(anyhow::Error),
 }
 
-/// What is not known to be the caller's mistake is the farm's fault.
+/// Unclassified errors count as farm failures.
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         Self::Farm(error)
@@ -69,27 +70,31 @@ impl From<FindError> for Failure {
 }
 
 impl Failure {
-    /// The caller's mistake, told in one sentence.
+    /// Creates a usage error from a message.
     pub fn usage(message: impl std::fmt::Display) -> Self {
         Self::Usage(anyhow::Error::msg(message.to_string()))
     }
 
-    /// Of work on files and stores that the caller named: their mistake, unless a disk or a store failed.
+    /// Classifies an error from a file or object store that the user specified. The result is a
+    /// usage error unless the disk or the store itself failed.
     pub fn of_named(error: anyhow::Error) -> Self {
         if error.chain().any(is_breakdown) { Self::Farm(error) } else { Self::Usage(error) }
     }
 
-    /// What `--json` prints of it.
+    /// Formats the error for `--json` output.
     pub fn as_json(&self, code: u8) -> Value {
         let all = if let Self::Pipeline(all) = self { &all[..] } else { &[] };
         let text = without_secrets(&self.to_string());
-        // What a pipeline says is quoted, not offered.
+        // Do not add farm options to commands in a workflow diagnostic, which only quotes the
+        // workflow.
         as_json(&if all.is_empty() { offered::within(&text) } else { text }, all, code)
     }
 }
 
-/// An error without the passwords of URLs, the secrets of join tokens and the stray values of `--secret` that the command line and our
-/// variables have: it quotes what stands in the wrong place, and logs of CI servers are read by many.
+/// Redacts secrets that appear in the command line or in `STEADING_*` variables: passwords in URLs,
+/// join token secrets, and misplaced `--secret` values.
+///
+/// Error messages quote invalid arguments, and many people can read CI logs.
 pub fn without_secrets(text: &str) -> String {
     let ours = std::env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"STEADING_"));
     let words = std::env::args_os().chain(ours.map(|it| it.1));
@@ -102,7 +107,8 @@ pub fn without_secrets(text: &str) -> String {
     })
 }
 
-/// What follows `--secret NAME`, and is neither an option nor a file: there may be a blank for the `=`.
+/// Finds arguments that follow `--secret NAME` and are neither options nor files. The user may have
+/// typed a space instead of `=`.
 fn stray_values(words: &[String]) -> impl Iterator<Item = &str> {
     words.windows(3).filter_map(|it| {
         let named = it[1].strip_prefix("--secret=").or((it[0] == "--secret").then_some(&it[1]))?;
@@ -111,7 +117,8 @@ fn stray_values(words: &[String]) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Each with what stands before and behind it. The word may be malformed, or cut short.
+/// Finds the secrets in one argument, which may be malformed or truncated. Returns each as
+/// (preceding text, secret, following text).
 fn secrets_in(word: &str) -> Vec<(&str, &str, &str)> {
     let parts = Vec::from_iter(word.split("://"));
     let users = parts.windows(2).filter_map(|it| user_of(it[0], it[1])).map(|it| ("//", it, "@"));
@@ -123,7 +130,8 @@ fn secrets_in(word: &str) -> Vec<(&str, &str, &str)> {
     users.chain(bare.map(|it| (":", it, "@"))).chain(of_token).collect()
 }
 
-/// Who a URL says is asking, with the password, which may have a `/` or an `@`. A token may stand for the user.
+/// Returns the credentials in a URL: `USER:PASSWORD`, or a lone user name, which may be a token.
+/// The password may contain `/` or `@`.
 fn user_of<'a>(scheme: &str, rest: &'a str) -> Option<&'a str> {
     let rest = rest.split_once("@sha256:").map_or(rest, |(image, _)| image);
     let (who, _) = rest.rsplit_once('@')?;
@@ -131,18 +139,18 @@ fn user_of<'a>(scheme: &str, rest: &'a str) -> Option<&'a str> {
     password_of(who).map(|_| who).or_else(|| alone().filter(|_| !scheme.ends_with("ssh")))
 }
 
-/// Of `USER:PASSWORD`, and not of `HOST:PORT/PATH`.
+/// Returns the password in `USER:PASSWORD`. Returns `None` for `HOST:PORT/PATH`.
 fn password_of(who: &str) -> Option<&str> {
     let is_port = |it: &str| it.split_once('/').is_some_and(|it| it.0.parse::<u16>().is_ok());
     who.split_once(':').map(|(_, password)| password).filter(|it| !is_port(it))
 }
 
-/// What an error says, and apart from that its hint.
+/// Splits an error message into the error and its optional hint.
 pub fn without_hint(text: &str) -> (&str, Option<&str>) {
     text.split_once("\n  hint: ").map_or((text, None), |(said, hint)| (said, Some(hint)))
 }
 
-/// What `--json` prints where there is no answer. `text`: as people read it.
+/// Builds the error object for `--json` output from the human-readable message `text`.
 pub fn as_json(text: &str, of_pipeline: &[Diagnostic], code: u8) -> Value {
     let (error, hint) = without_hint(text);
     let all = Value::from_iter(of_pipeline.iter().map(diagnostics::as_json));
@@ -166,14 +174,21 @@ fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {
     })
 }
 
-/// Prints it for people.
+/// Prints the error to stderr, with secrets redacted.
 pub fn tell(failure: &Failure) {
     let text = offered::within(&without_secrets(&format!("error: {failure}\n")));
     eprint!("{}", folded(&text, columns(std::io::stderr())));
 }
 
-/// The exit code of a verb's end, its error printed: 0 success, 1 the pipeline
-/// failed, 2 bad usage or bad pipeline, 3 the farm's own fault, 130 interrupted.
+/// Prints the error, if any, and returns the exit code.
+///
+/// | Code | Meaning |
+/// | --- | --- |
+/// | 0 | Success |
+/// | 1 | The run failed |
+/// | 2 | Usage error or invalid workflow |
+/// | 3 | Farm failure |
+/// | 130 | Interrupted |
 pub fn code(outcome: &Result<Ended, Failure>) -> u8 {
     match outcome {
         Ok(Ended::Success) => 0,
@@ -188,5 +203,5 @@ pub fn code(outcome: &Result<Ended, Failure>) -> u8 {
     }
 }
 
-/// 128 + SIGINT, as shells count.
+/// The shell convention of 128 + SIGINT.
 pub const INTERRUPTED: u8 = 130;

@@ -1,4 +1,4 @@
-//! `stead explain`: why jobs wait, or how they got where they are.
+//! `stead explain`: shows why jobs are waiting, and the history of each job's attempts.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,15 @@ use crate::services::Pipelines;
 use crate::summary;
 use crate::text::{clean, columns, count, date, duration, folded};
 
-/// For so long no step of a job may run before that is said, milliseconds.
+/// A running job is reported as stalled if no step has run for this many milliseconds.
 const BETWEEN_STEPS_MS_MAX: u64 = 5_000;
 
-/// Prints a line a job, what became of its earlier attempts, which steps were cached, and why others ran again.
+/// Prints each job's state, its earlier attempts, its cached steps and the reasons for its cache
+/// misses.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run or job, or the farm does not answer.
+/// [`Failure`] if the run or job does not exist, or if the farm is unreachable.
 pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
@@ -61,11 +62,12 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
         .await
 }
 
-/// What the farm says of the jobs of a run that `job` names; of all where it is empty.
+/// Fetches the farm's explanations for the jobs that match `job`, or for all jobs if `job` is
+/// empty.
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// As for [`run`].
 pub(crate) async fn jobs(
     reach: &Reach,
     id: RunId,
@@ -83,13 +85,15 @@ pub(crate) async fn jobs(
     })
 }
 
-/// `stead run` has no other agent. What follows a colon is a job's own message.
+/// Removes the local agent's name from a job's state, because `stead run` has only one agent. The
+/// text after the first colon is the job's own message and stays unchanged.
 fn without_this_machine(state: &str) -> String {
     let (head, message) = state.split_at(state.find(':').unwrap_or(state.len()));
     head.strip_suffix(&format!(" on {AGENT_NAME}")).unwrap_or(head).to_owned() + message
 }
 
-/// What its row adds to the farm's words of a job. Steps are timed by their agent's clock.
+/// Describes the job's current activity, as a suffix for the farm's explanation. Step times come
+/// from the agent's clock.
 fn doing(row: &v1::Job, now_ms: u64) -> String {
     if let Some(step) = under_way(row) {
         let is_first = step.status() == v1::step_progress::Status::ReadsTools;
@@ -155,7 +159,8 @@ fn how(ended: &v1::EndedAttempt) -> String {
     }
 }
 
-/// `at`: see [`Reach::arguments`]. `row`: none where it is not planned yet.
+/// Formats one job for `--json` output. `at` is [`FarmHandle::farm_options`]. `row` is `None` if
+/// the job has not been planned yet.
 fn json(
     (run, at): (RunId, &str),
     (job, row): (&v1::JobExplanation, Option<&v1::Job>),

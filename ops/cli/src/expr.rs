@@ -1,4 +1,4 @@
-//! `stead expr`: one expression, its kind and its value.
+//! `stead expr`: evaluates a workflow expression and prints its type and value.
 
 use serde_json::{Map, Value as Json};
 use steading_pipeline::expression::{self, Contexts, Status, Value, World};
@@ -7,12 +7,12 @@ use crate::args;
 use crate::exit::{Ended, Failure};
 use crate::{given, out};
 
-/// Evaluates the expression and prints `{"kind","value"}`.
+/// Evaluates the expression and prints a JSON object with the keys `kind` and `value`.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] for contexts that are no JSON object, and for an expression
-/// that is wrong or cannot be evaluated.
+/// [`Failure::Usage`] if the contexts file is not a JSON object, or if the expression is invalid or
+/// cannot be evaluated.
 pub fn run(args: &args::Expr) -> Result<Ended, Failure> {
     let contexts = match &args.contexts {
         None => Map::new(),
@@ -45,7 +45,8 @@ fn evaluate(text: &str, contexts: &Map<String, Json>) -> Result<String, Failure>
     Ok(serde_json::json!({ "kind": kind, "value": value.to_json() }).to_string())
 }
 
-/// A world in which nothing has failed, and which has no workspace.
+/// The environment for evaluating an expression outside a job. The status is always success, and
+/// there is no workspace.
 #[derive(Debug)]
 struct Here;
 

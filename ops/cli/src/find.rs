@@ -1,4 +1,4 @@
-//! Which pipeline is meant, and which tree is its source.
+//! Finds and reads workflow files, and determines the source directory that a workflow runs on.
 
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
@@ -9,24 +9,26 @@ use steading_pipeline::{
     Called, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, is_event, parse_here,
 };
 
-/// Which of several pipelines is meant where none is named, in this order.
+/// File stems that select the default workflow in a directory with several workflows, in order of
+/// preference.
 const PREFERRED: [&str; 2] = ["main", "ci"];
 
-/// A pipeline and the tree that it runs on.
+/// A workflow file and its source directory.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The file, as it is opened.
+    /// The canonical path of the file.
     pub file: PathBuf,
-    /// The file as messages and `github.workflow_ref` name it: relative to the source
-    /// where it lies in it.
+    /// The name used in messages and in `github.workflow_ref`. It is relative to `source` if the
+    /// file is inside that directory.
     pub name: String,
-    /// The file as an editor started here finds it.
+    /// The path used in diagnostics. It is relative to the working directory if the file is inside
+    /// that directory, so that editors can open it.
     pub shown: String,
-    /// Absolute.
+    /// The absolute path of the source directory.
     pub source: PathBuf,
 }
 
-/// Why there is no pipeline to run. Always the caller's mistake.
+/// A failure to find or read a workflow. All variants are reported as usage errors.
 #[derive(Debug, thiserror::Error)]
 pub enum FindError {
     #[error(
@@ -62,14 +64,15 @@ pub enum FindError {
     Fetch(String),
 }
 
-/// Finds the pipeline: `named` is a file, a folder, a pipeline's name, or nothing, which stands for
-/// `here` and the folders above it up to the repository's.
+/// Finds the workflow to run.
 ///
-/// Of several files in one folder `main.yml` is meant, else `ci.yml`.
+/// `named` is a file, a directory or a workflow's name. Without `named`, the search starts in the
+/// working directory `here` and continues up to the repository root. In a directory with several
+/// workflows, `main.yml` is chosen first and `ci.yml` second.
 ///
 /// # Errors
 ///
-/// [`FindError`] where there is none, or several and none of them is meant.
+/// [`FindError`] if no workflow is found or the choice is ambiguous.
 pub fn pipeline(
     named: Option<&Path>,
     source: Option<&Path>,
@@ -81,7 +84,8 @@ pub fn pipeline(
             let path = here.join(named);
             match std::fs::metadata(&path) {
                 Ok(meta) if meta.is_dir() => {
-                    // `docs` may be a folder without pipelines, and a pipeline's name.
+                    // A name such as `docs` can be both a directory without workflows and the name
+                    // of a workflow.
                     one_of(&path)?.or_else(|| by_name(named, here)).ok_or(FindError::None(path))?
                 }
                 Ok(meta) if meta.is_file() => path,
@@ -109,11 +113,11 @@ pub fn pipeline(
     Ok(Found { file, name, shown, source })
 }
 
-/// Every pipeline in the folder, for `lint`.
+/// Lists all files in the standard workflow directories under `folder`.
 ///
 /// # Errors
 ///
-/// [`FindError::Read`] where a folder is there but cannot be listed.
+/// [`FindError::Read`] if a directory exists but cannot be listed.
 pub fn all(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     let mut files = Vec::new();
     for pipelines in FOLDERS {
@@ -122,14 +126,14 @@ pub fn all(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     Ok(files)
 }
 
-/// The bytes of a pipeline, never more than one may have.
+/// Reads a workflow file of at most `PIPELINE_BYTES_MAX` bytes.
 ///
 /// # Errors
 ///
-/// [`FindError`] where it cannot be read, is no file or is too large.
+/// [`FindError`] if the file is unreadable, too large or not a regular file.
 pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
     let failed = |source| failed(path, source);
-    // A pipe would be waited for without end.
+    // Check the file type first, because opening a pipe could block forever.
     let meta = std::fs::metadata(path).map_err(failed)?;
     if !meta.is_file() {
         return Err(FindError::NoFile(path.to_owned()));
@@ -145,18 +149,22 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
     Ok(bytes)
 }
 
-/// Warnings of the overlay's sections for workflows that the source has not.
+/// Returns a warning for each overlay section that refers to a workflow that does not exist in
+/// `source`.
 ///
 /// # Errors
 ///
-/// It is no mapping in YAML.
+/// Returns diagnostics if the overlay is not a YAML mapping.
 pub fn check_sections(source: &Path, overlay: &[u8]) -> Result<Vec<Diagnostic>, Vec<Diagnostic>> {
     let name = |file: &PathBuf| file.strip_prefix(source).unwrap_or(file).display().to_string();
     let all = Vec::from_iter(all(source).iter().flatten().map(name));
     check_overlay(overlay, &all, &|name| source.join(name).is_file())
 }
 
-/// Puts those before a pipeline's own warnings, of which only some are shown: nothing else tells that its steps are not cached.
+/// Adds the warnings from [`check_sections`] to a parsed workflow.
+///
+/// They go first because only the first few warnings are shown, and nothing else would reveal that
+/// the workflow's steps are not being cached.
 pub fn warn_of_sections(
     parsed: Option<&mut steading_pipeline::Parsed>,
     source: &Path,
@@ -167,11 +175,11 @@ pub fn warn_of_sections(
     }
 }
 
-/// `.steading/overlay.yml` of the source, if it has one.
+/// Reads `.steading/overlay.yml` from the source directory, if the file exists.
 ///
 /// # Errors
 ///
-/// As [`read`].
+/// As for [`read`].
 pub fn overlay(source: &Path) -> Result<Option<Vec<u8>>, FindError> {
     let path = source.join(OVERLAY_FILE);
     if path.with_extension("yaml").exists() {
@@ -183,45 +191,49 @@ pub fn overlay(source: &Path) -> Result<Option<Vec<u8>>, FindError> {
     if path.exists() { read(&path).map(Some) } else { Ok(None) }
 }
 
-/// Gives the text of a workflow of another repository, or why there is none; `None`: it is not
-/// wanted.
+/// Fetches the text of a reusable workflow from another repository. Returns `None` to skip the
+/// workflow.
 pub type Fetch<'a> = dyn Fn(&str) -> Option<Result<String, String>> + 'a;
 
-/// The texts of the workflows that a pipeline calls, and that these call, as far as the source
-/// has them, and others through `fetch`. What is missing the parser tells, at its place.
+/// Collects the texts of all reusable workflows that a workflow calls, directly or indirectly.
+///
+/// Workflows from other repositories are loaded with `fetch`. Missing files are skipped, because
+/// the parser reports them at the call site.
 ///
 /// # Errors
 ///
-/// As [`read`], and [`FindError::Fetch`].
+/// As for [`read`], and [`FindError::Fetch`].
 pub fn called(found: &Found, pipeline: &[u8], fetch: &Fetch<'_>) -> Result<Called, FindError> {
     steading_pipeline::gather(&found.name, pipeline, &mut |name| {
         if name.contains('@') {
             return fetch(name).transpose().map_err(FindError::Fetch);
         }
-        // A link may lead out of the source, to what is nobody's business.
+        // Reject symlinks that point outside the source directory, which could expose private
+        // files.
         let path = found.source.join(name).canonicalize().ok().filter(|path| path.is_file());
         let path = path.filter(|path| path.starts_with(&found.source) || name == LOCK_FILE);
         path.map(|path| Ok(String::from_utf8_lossy(&read(&path)?).into_owned())).transpose()
     })
 }
 
-/// Whether all files of YAML in this very folder are taken for pipelines.
+/// Whether `folder` is a standard workflow directory, in which every YAML file counts as a
+/// workflow.
 pub fn holds_pipelines(folder: &Path) -> bool {
     FOLDERS.iter().any(|pipelines| folder.ends_with(pipelines))
 }
 
-/// The pipelines that a name may mean here, but for those with errors.
+/// Parses all workflows that are visible from `here`, and skips the invalid ones.
 pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
     around(here).filter_map(|file| parse(&file, here))
 }
 
-/// The first of those with errors of whose text this is true.
+/// Returns the first invalid workflow whose text satisfies `predicate`.
 pub fn broken(here: &Path, is_it: impl Fn(&str) -> bool) -> Option<PathBuf> {
     let is_it = |text: Vec<u8>| is_it(&String::from_utf8_lossy(&text));
     around(here).find(|file| read(file).is_ok_and(is_it) && parse(file, here).is_none())
 }
 
-/// None for one with errors.
+/// Parses a workflow file. Returns `None` if the file is unreadable or invalid.
 pub fn parse(file: &Path, here: &Path) -> Option<(Found, Pipeline)> {
     let found = pipeline(Some(file), None, here).ok()?;
     let text = read(file).ok()?;
@@ -230,23 +242,24 @@ pub fn parse(file: &Path, here: &Path) -> Option<(Found, Pipeline)> {
     Some((found, pipeline))
 }
 
-/// The folder of `git`'s repository that holds the path.
+/// The root of the Git repository that contains `path`.
 pub fn repository_of(path: &Path) -> Option<&Path> {
     path.ancestors().find(|folder| folder.join(".git").exists())
 }
 
-/// `here`, and the folders above it up to the repository's.
+/// Iterates over `here` and its ancestors, up to the repository root.
 pub fn upwards(here: &Path) -> impl Iterator<Item = &Path> {
     let top = repository_of(here).unwrap_or(here);
     here.ancestors().take_while(move |folder| folder.starts_with(top))
 }
 
-/// The pipeline that is called so, with or without its ending, where pipelines are.
+/// Finds a workflow in the standard directories by its file name, with or without the extension.
 fn by_name(name: &Path, here: &Path) -> Option<PathBuf> {
     around(here).find(|file| [file.file_name(), file.file_stem()].contains(&Some(name.as_os_str())))
 }
 
-/// Where a pipeline is called nearly so, or a bare word names none of those that there are.
+/// Builds an error with a hint if `name` resembles a workflow's name or is a plain word. The hint
+/// also detects names of jobs and events.
 fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
     let stems = around(here).filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()));
     let stems = Vec::from_iter(stems);
@@ -264,7 +277,8 @@ fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
     Some(FindError::Misspelt { name: name.display().to_string(), hint })
 }
 
-/// The pipelines that a name may mean.
+/// Lists the files in the standard workflow directories of `here` and its ancestors, up to the
+/// repository root.
 fn around(here: &Path) -> impl Iterator<Item = PathBuf> {
     let folders = upwards(here).flat_map(|folder| FOLDERS.map(|pipelines| folder.join(pipelines)));
     folders.flat_map(|folder| yaml_files(&folder).unwrap_or_default())
@@ -280,7 +294,7 @@ fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
 }
 
 fn one_of(folder: &Path) -> Result<Option<PathBuf>, FindError> {
-    // It may be one of these itself.
+    // `folder` may itself be a workflow directory.
     let itself = holds_pipelines(folder).then_some("");
     for pipelines in itself.into_iter().chain(FOLDERS) {
         let files = yaml_files(&folder.join(pipelines))?;
@@ -304,11 +318,12 @@ fn one_of(folder: &Path) -> Result<Option<PathBuf>, FindError> {
     Ok(None)
 }
 
-/// The files in a folder that may be pipelines; none where there is no such folder.
+/// Lists the YAML files in `folder`, sorted by name. Returns an empty list if the directory does
+/// not exist.
 ///
 /// # Errors
 ///
-/// [`FindError::Read`] where it cannot be listed.
+/// [`FindError::Read`] if the directory cannot be listed.
 pub fn yaml_files(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     let failed = |source| FindError::Read { path: folder.to_owned(), source };
     let entries = match std::fs::read_dir(folder) {
@@ -330,8 +345,10 @@ pub fn yaml_files(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     Ok(files)
 }
 
-/// The folder that one of [`FOLDERS`] lies in; for a file
-/// elsewhere its repository, or else its folder.
+/// The default source directory for a workflow file.
+///
+/// For a file in one of [`FOLDERS`], this is the directory that contains that folder. For any other
+/// file, this is the repository root, or the file's own directory outside a repository.
 fn source_of(file: &Path) -> PathBuf {
     let folder = file.parent().unwrap_or(Path::new("/"));
     for pipelines in FOLDERS {
@@ -367,7 +384,7 @@ mod tests {
             "",
             ".steading/pipelines/a.yml in .",
         );
-        // As a farm chooses for an event.
+        // The order of the directories matches the order that the farm uses for repository events.
         let both = [".forgejo/workflows/a.yml", ".github/workflows/ci.yml"];
         check(&both, None, "", ".forgejo/workflows/a.yml in .");
         check(&[".gitea/workflows/a.yml"], Some("a"), "", ".gitea/workflows/a.yml in .");

@@ -1,4 +1,5 @@
-//! `stead agents`, and the verbs of `stead agent` that tell a farm what to do with one.
+//! `stead agents`, and the subcommands of `stead agent` that drain, cordon, uncordon and remove an
+//! agent.
 
 use std::time::Duration;
 
@@ -15,17 +16,17 @@ use crate::exit::Failure;
 use crate::out;
 use crate::text::{clean, date, row, table_sparing};
 
-/// How often a drain that is watched is looked at.
+/// Polling interval for `stead agent drain --monitor`.
 const LOOK_PERIOD: Duration = Duration::from_millis(500);
 
-/// Agents asked for at once.
+/// Number of agents per list request.
 const PAGE_SIZE: u32 = 1_000;
 
-/// Does what the verb says.
+/// Runs a subcommand of `stead agent`.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such agent, or the farm does not answer.
+/// [`Failure`] if the agent does not exist or the farm is unreachable.
 pub(crate) async fn run(verb: AgentVerb) -> Result<(), Failure> {
     match verb {
         AgentVerb::Drain(args) => drain(args).await,
@@ -35,11 +36,11 @@ pub(crate) async fn run(verb: AgentVerb) -> Result<(), Failure> {
     }
 }
 
-/// Lists the agents.
+/// Prints the farm's agents and pools.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer.
+/// [`Failure`] if the farm is unreachable.
 pub(crate) async fn list(args: args::Agents) -> Result<(), Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let (mut agents, pools) = all(&coordinators).await?;
@@ -48,7 +49,7 @@ pub(crate) async fn list(args: args::Agents) -> Result<(), Failure> {
             out::line(as_json(agent))?;
         }
     } else if let Some(pools) = pools {
-        // Thousands come and go.
+        // Hide the departed agents of autoscaled pools, because there can be thousands of them.
         let was_a_pod = |agent: &v1::AgentInfo| {
             agent.state() == State::Gone && pools.pools.iter().any(|pool| pool.name == agent.pool)
         };
@@ -62,11 +63,11 @@ pub(crate) async fn list(args: args::Agents) -> Result<(), Failure> {
     agents.iter().filter(|_| !args.json).filter_map(trouble).try_for_each(out::prose)
 }
 
-/// All agents of a farm, and its pools if it has any.
+/// Fetches all agents of the farm, and the autoscaled pools if the farm has any.
 ///
 /// # Errors
 ///
-/// [`Failure`] where it does not answer.
+/// [`Failure`] if the farm is unreachable.
 pub(crate) async fn all(
     coordinators: &Coordinators,
 ) -> Result<(Vec<v1::AgentInfo>, Option<v1::Pools>), Failure> {
@@ -144,9 +145,11 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
     out::done(json, &name, "drained", format!("agent `{name}` is drained"))
 }
 
-/// Says how many jobs are left, until there are none, or somebody ends the drain.
+/// Prints the number of jobs left on a draining agent, until no jobs remain or the drain is
+/// cancelled.
 async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<(), Failure> {
-    // With which start of the agent, once it is seen to have jobs.
+    // `had_jobs` holds the agent's incarnation from when the agent was first seen with jobs, to
+    // detect a restart.
     let (mut told, mut had_jobs) = (None, None);
     loop {
         let request =
@@ -187,7 +190,7 @@ async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<
     }
 }
 
-/// `90s`, `30m`, `2h`.
+/// Parses a duration such as `90s`, `30m` or `2h` into milliseconds.
 fn duration_ms(text: &str) -> Option<u64> {
     steading_model::duration_s(text)?.checked_mul(1_000)
 }
@@ -218,13 +221,14 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
     ])];
     let usual = steading_pipeline::job::host_labels("x64", ["arm64"]);
     for agent in agents {
-        // All have the others, or have them for the farm itself.
+        // Hide `self-hosted`, which every agent has, and the farm's internal labels.
         let labels = agent.labels.iter().map(String::as_str);
         let labels = labels.filter(|it| {
             let plain = steading_model::plain_label(it);
             plain != "self-hosted" && !plain.starts_with("steading.")
         });
-        // A narrow screen cuts the end off.
+        // List custom labels before the standard labels, because a narrow terminal truncates the
+        // cell.
         let (usual, own): (Vec<_>, Vec<_>) =
             labels.partition(|label| usual.iter().any(|it| it == label));
         let is_ubuntu = |label: &&str| label.starts_with("ubuntu-");
@@ -258,7 +262,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
     table_sparing(&rows, &["REGISTERED (UTC)", "KIND"])
 }
 
-/// What is wrong with an agent, if anything.
+/// Describes the agent's problem, if the agent is declining or repeatedly losing jobs.
 pub(crate) fn trouble(agent: &v1::AgentInfo) -> Option<String> {
     let all = [("is not accepting jobs", &agent.declines), ("keeps losing jobs", &agent.loses)];
     let (what, why) = all.into_iter().find(|(_, why)| !why.is_empty())?;

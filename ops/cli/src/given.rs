@@ -1,15 +1,16 @@
-//! What several options take: durations, and files of JSON.
+//! Parsers for option values that several commands accept: durations and JSON files.
 
 use serde_json::{Map, Value};
 use steading_model::duration_s;
 
 use crate::exit::Failure;
 
-/// Reads `90s`, `15m`, `12h` or `7d`, of at least so many seconds. `examples`: for the hint.
+/// Parses a duration such as `90s`, `15m`, `12h` or `7d` into milliseconds. `examples` appears in
+/// the error's hint.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] for any other text.
+/// [`Failure::Usage`] if the text is invalid or the duration is shorter than `min_seconds`.
 pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Failure> {
     let what = match duration_s(text) {
         Some(seconds) if seconds >= least_s => return Ok(seconds.saturating_mul(1_000)),
@@ -19,11 +20,11 @@ pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Fail
     Err(Failure::usage(format!("`{text}` {what}\n  hint: use a value such as {examples}")))
 }
 
-/// Reads what a file holds. `shown`: what messages call that.
+/// Parses a file's contents as a JSON object. `description` names the file in error messages.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] for anything but a JSON object.
+/// [`Failure::Usage`] if the contents are not a JSON object.
 pub fn json_object(shown: &str, bytes: &[u8]) -> Result<Map<String, Value>, Failure> {
     match serde_json::from_slice(bytes) {
         Ok(Value::Object(object)) => Ok(object),

@@ -1,4 +1,5 @@
-//! Being a client by an identity token of the CI system that this runs in, without a stored key.
+//! Authenticates a client inside another CI system without a stored key, by exchanging that
+//! system's OIDC token for short-lived certificates.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,28 +17,32 @@ use crate::curl;
 use crate::exit::Failure;
 use crate::out::tell_line;
 
-/// Says which farm is meant, and that it is entered so.
+/// Environment variable with the hash of the farm's public key. Setting the variable enables OIDC
+/// authentication.
 pub const PIN: &str = "STEADING_PIN";
 
-/// How long a certificate is shown to new connections at most, whatever this machine's clock says.
+/// Maximum time for which a certificate is used for new connections. This limit applies even if the
+/// local clock is wrong.
 const FRESH_MAX: Duration = Duration::from_secs(300);
 
-/// Somebody who gets one short certificate after the other.
+/// Provides short-lived client certificates in exchange for OIDC tokens.
 #[derive(Debug)]
 pub struct Guest {
     endpoints: Vec<String>,
     pin: SpkiHash,
-    /// The certificate, and when another one is wanted.
+    /// The current certificate and the time at which to replace it.
     held: Mutex<(Arc<Identity>, Instant)>,
 }
 
 impl Guest {
-    /// Gets the first certificate, if the environment names a pin. Blocks: who is refused is to hear
-    /// that at once, not as a connection that is tried again.
+    /// Gets the first certificate, or returns `None` if `STEADING_PIN` is not set.
+    ///
+    /// This call blocks, so that a rejected token is reported immediately instead of being retried
+    /// as a connection error.
     ///
     /// # Errors
     ///
-    /// [`Failure`] where no token can be had, or the farm does not take it.
+    /// [`Failure`] if no token is available or the farm rejects the token.
     pub fn enter(endpoints: &[Endpoint]) -> Result<Option<Self>, Failure> {
         let Some(pin) = variable(PIN) else { return Ok(None) };
         let pin = pin.parse().map_err(|_| {
@@ -52,7 +57,11 @@ impl Guest {
         Ok(Some(Self { endpoints, pin, held }))
     }
 
-    /// What a new connection shows. One ends with its certificate, and what went over it resumes.
+    /// Returns the client certificate for a new connection, and renews the certificate if
+    /// necessary.
+    ///
+    /// A connection closes when its certificate expires, and its requests then resume on a new
+    /// connection.
     pub async fn identity(&self) -> Arc<Identity> {
         let mut held = self.held.lock().await;
         if held.1 <= Instant::now() {
@@ -81,7 +90,8 @@ async fn exchange(
     Ok((identity, Instant::now() + FRESH_MAX.min(Duration::from_millis(left_ms / 2))))
 }
 
-/// As new a one as there is.
+/// Gets a current OIDC token from an environment variable, a file or the GitHub Actions token
+/// endpoint.
 async fn token(pin: SpkiHash) -> anyhow::Result<String> {
     if let Some(token) = variable("STEADING_ID_TOKEN") {
         return Ok(token.trim().to_owned());
@@ -106,7 +116,7 @@ async fn token(pin: SpkiHash) -> anyhow::Result<String> {
     Ok(answer["value"].as_str().context("the CI system's response contains no token")?.to_owned())
 }
 
-/// What the environment says of it, unless that is empty.
+/// Returns the value of an environment variable, or `None` if the variable is unset or empty.
 pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

@@ -1,4 +1,5 @@
-//! What this machine has for jobs: labels, cores, memory, a store that it may write, and this program.
+//! Detects this machine's labels, CPU cores and memory, and checks that the machine can run an
+//! agent.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,22 +11,22 @@ use steading_pipeline::job::host_labels;
 
 use crate::exit::Failure;
 
-/// The one agent of `stead run`, and its pool.
+/// The name of the single agent of `stead run`, and of that agent's pool.
 pub const AGENT_NAME: &str = "local";
 
-/// What a host is taken to have that does not say, MiB.
+/// The assumed memory size in MiB if `/proc/meminfo` is unavailable.
 const MEMORY_MIB_UNKNOWN: u32 = 1024;
 
-/// The labels of this host, in the order of their first mention.
+/// This machine's default labels followed by `more`, without duplicates.
 pub fn labels(more: &[String]) -> Vec<String> {
     host_labels(std::env::consts::ARCH, more.iter().map(String::as_str))
 }
 
-/// The images that stand for labels, `NAME=docker://IMAGE`, by these.
+/// Collects the labels of the form `NAME=docker://IMAGE` into a map from name to image.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`]: a label stands for something else.
+/// [`Failure::Usage`] if the value after `=` is not a `docker://` image.
 pub fn images(labels: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let with = labels.iter().filter_map(|label| Some((label, label.split_once('=')?)));
     let image =
@@ -38,19 +39,19 @@ pub fn images(labels: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     with.map(image).collect()
 }
 
-/// Processors that this process may use.
+/// The number of CPU cores that this process may use.
 pub fn cores() -> u32 {
-    // It reads several files.
+    // Cache the value, because computing it reads several files.
     static CORES: LazyLock<usize> =
         LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
     u32::try_from(*CORES).unwrap_or(u32::MAX)
 }
 
-/// How this program starts itself again for its hidden sub-commands.
+/// The command that re-executes this binary for its hidden subcommands.
 ///
 /// # Errors
 ///
-/// Its own path cannot be found out, or is no text.
+/// Fails if the binary's path cannot be determined or is not valid UTF-8.
 pub fn program() -> anyhow::Result<Vec<String>> {
     let path = std::env::current_exe().context("cannot find the path of the `stead` binary")?;
     let path = path.into_os_string().into_string();
@@ -59,7 +60,7 @@ pub fn program() -> anyhow::Result<Vec<String>> {
     })?])
 }
 
-/// What this host has for jobs.
+/// The CPU and memory that are available to jobs, taking cgroup limits into account.
 pub fn resources() -> Resources {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let memory_mib = memory_mib(&read("/proc/meminfo")).unwrap_or(MEMORY_MIB_UNKNOWN);
@@ -68,12 +69,14 @@ pub fn resources() -> Resources {
     Resources { cpu_milli: cores().saturating_mul(1000), memory_mib }
 }
 
-/// Refuses a data folder in whose store this user may not write everywhere: one job in some hundred would fail, and nothing
-/// say why. A start by hand as root leaves such folders.
+/// Checks that the current user can write to every directory of the blob store.
+///
+/// Starting `stead` manually as root can leave root-owned directories behind. Without this check,
+/// an occasional job would fail with no clear cause.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] with the first of them.
+/// [`Failure::Usage`] with the first unwritable directory.
 pub fn check_store(data_dir: &Path) -> Result<(), Failure> {
     let Some(closed) = steading_cas::closed_folder(&data_dir.join("cas")) else { return Ok(()) };
     Err(Failure::usage(format!(
@@ -85,11 +88,12 @@ pub fn check_store(data_dir: &Path) -> Result<(), Failure> {
     )))
 }
 
-/// Where a container finds how much memory it may use: the machine's is not all its own.
+/// The cgroup v2 and v1 memory limit files. In a container, the limit may be lower than the
+/// machine's memory.
 const GROUP_LIMITS: [&str; 2] =
     ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
 
-/// Of `max`, nothing.
+/// Parses a cgroup memory limit into MiB. Returns `None` if there is no limit.
 fn limit_mib(text: &str) -> Option<u32> {
     u32::try_from(text.trim().parse::<u64>().ok()? >> 20).ok()
 }
@@ -118,7 +122,7 @@ mod tests {
         assert_eq!(memory_mib("MemTotal:       24606712 kB\nMemFree: 1 kB\n"), Some(24_029));
         assert_eq!(memory_mib("MemTotal: much\n"), None);
         assert_eq!(limit_mib("11811160064\n"), Some(11_264));
-        // Without a limit, as either version of control groups has it.
+        // These are the values for "no limit" in cgroup v2 and v1.
         assert_eq!((limit_mib("max\n"), limit_mib("9223372036854771712\n")), (None, None));
     }
 }

@@ -1,4 +1,4 @@
-//! `stead search` and `stead tests`: what the page's views of these names show.
+//! `stead search` and `stead tests`: log search and test history, as in the web UI.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -15,10 +15,10 @@ use crate::reach::{Reach, run_id};
 use crate::screen::plain;
 use crate::text::{clean, count, duration};
 
-/// The slowest tests that are printed.
+/// Number of slowest tests to print.
 const SLOWEST_SHOWN: usize = 10;
 
-/// A line of a failure that is shorter says too little alone.
+/// Lines of a failure message are joined until the excerpt has at least this many bytes.
 const GIST_BYTES_MIN: usize = 24;
 
 #[derive(Args, Debug)]
@@ -65,11 +65,11 @@ pub struct Tests {
     of: Of,
 }
 
-/// Prints lines of logs, newest run first. Exits with 1 where there is none, as `grep` does.
+/// Prints matching log lines, newest run first. Like `grep`, exits with code 1 if nothing matches.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or refuses; so for both.
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn search(
     Search { words, job, git_ref, since, until, limit, of }: Search,
 ) -> Result<Ended, Failure> {
@@ -140,7 +140,7 @@ pub(crate) async fn search(
     Reach::new(&of.coordinated).await?.ask_and_stop(search).await
 }
 
-/// Prints the tests that fail, those that are flaky, and the slowest.
+/// Prints the failing, flaky and slowest tests.
 pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failure> {
     let run_id = run.as_deref().map(run_id).transpose()?.map_or(0, |it| it.counter());
     let request = v1::ListTestsRequest {
@@ -200,7 +200,8 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
     Ok(())
 }
 
-/// The first lines as one: many runners begin with a place, or with `Failed`.
+/// Joins the first lines of a failure message into one line. With many test frameworks, the first
+/// line is only a source location or `Failed`.
 fn gist(message: &str) -> String {
     let mut gist = String::new();
     for line in message.lines().map(str::trim).filter(|it| !it.is_empty()) {
@@ -212,7 +213,7 @@ fn gist(message: &str) -> String {
     gist
 }
 
-/// `at`: see [`Reach::arguments`].
+/// Formats one test for `--json` output. `at` is [`FarmHandle::farm_options`].
 fn as_json(it: &v1::Test, at: &str) -> Value {
     let next = it.failure.map(|of| {
         format!("stead logs{at} run-{} job-{} --attempt {}", of.run_id, of.job_id, of.attempt)

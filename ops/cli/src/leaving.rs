@@ -1,4 +1,5 @@
-//! Connections that end when somebody wants another one.
+//! A stream wrapper that lets another task close a connection, which forces the gRPC channel to
+//! reconnect.
 
 use std::future::Future as _;
 use std::io;
@@ -9,16 +10,17 @@ use steading_proto::channel::Stream;
 use tokio::io::{AsyncRead, Join, ReadBuf, ReadHalf, WriteHalf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// A connection that can be given up from outside.
+/// A connection that can be closed with a cancellation token.
 pub type Leaving = Join<Reading, WriteHalf<Stream>>;
 
-/// The stream, until `leave` is cancelled.
+/// Wraps `stream` so that reads fail after `close` is cancelled.
 pub fn leaving(stream: Stream, leave: CancellationToken) -> Leaving {
     let (stream, writing) = tokio::io::split(stream);
     tokio::io::join(Reading { stream, left: Box::pin(leave.cancelled_owned()) }, writing)
 }
 
-/// A client always waits for bytes, so that this is where it hears of the end.
+/// The read half of a [`ClosableStream`]. Failing only the reads is sufficient, because an HTTP/2
+/// client always has a read pending.
 pub struct Reading {
     stream: ReadHalf<Stream>,
     left: Pin<Box<WaitForCancellationFutureOwned>>,

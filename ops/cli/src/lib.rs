@@ -1,12 +1,14 @@
-//! `stead`: arguments, dispatch, exit code. A library only so that the process
-//! tests can start the very same program under their own name.
+//! The `stead` command line: parses the arguments, runs the subcommand and returns the exit code.
+//!
+//! This crate is a library only so that integration tests can build the same program under another
+//! binary name.
 #![allow(
     unreachable_pub,
     reason = "nothing of a program is reached from outside; `pub` means its module's API"
 )]
 
-/// In place of the standard library's, which panic where the terminal was closed or the reader of a
-/// pipe went away: the exit code is the verb's all the same.
+/// Replaces the standard library's macro, which panics if stderr is a closed terminal or a broken
+/// pipe. A panic would change the subcommand's exit code.
 macro_rules! eprint {
     ($($words:tt)*) => {{
         let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($words)*));
@@ -101,7 +103,7 @@ use crate::args::{AgentOf, ArtifactsVerb};
 use crate::exit::{Ended, Failure};
 use crate::verbs::{Cli, Verb};
 
-/// Threads that move bytes. What computes or waits for the disk has its own.
+/// Number of Tokio worker threads. CPU-bound work and disk I/O run on separate threads.
 const RUNTIME_THREADS: usize = 2;
 
 /// The properties of a binary that is built from this library. Releases use `CURRENT`.
@@ -111,29 +113,29 @@ const RUNTIME_THREADS: usize = 2;
 /// coordinators as a parameter instead of being a constant.
 #[derive(Clone, Copy, Debug)]
 pub struct Edition {
-    /// The newest feature level that its coordinators know.
+    /// The highest feature level that this binary's coordinators support.
     pub feature_level: u32,
-    /// Told of every coordinator that it started, and where its data is.
+    /// Called with the coordinator and its data directory after a coordinator has started.
     pub started: fn(&Coordinator, &Path),
 }
 
 impl Edition {
-    /// This version.
+    /// The edition that is released.
     pub const CURRENT: Self = Self { feature_level: FEATURE_LEVEL, started: |_, _| () };
 }
 
-/// Runs the program of this version.
+/// Runs `stead` with [`Edition::CURRENT`].
 pub fn main() -> ExitCode {
     main_of(Edition::CURRENT)
 }
 
-/// Runs the program: the hidden sub-commands of supervisor and sandbox, or a verb.
+/// Runs a subcommand, or one of the hidden entry points for the supervisor and the sandbox.
 pub fn main_of(edition: Edition) -> ExitCode {
-    // Before anything else: these must be the only thread of their process.
+    // The hidden entry points require a single-threaded process, so check for them first.
     if let Some(code) = steading_agent::hidden_main(std::env::args_os()) {
         return code;
     }
-    // clap's own errors exit with 2, which is what bad usage is here.
+    // clap exits with code 2 on a parse error, which matches this program's code for usage errors.
     steading_proto::tls::install_crypto_provider();
     let mut words = verbs::command().try_get_matches().unwrap_or_else(|error| {
         let error = verbs::explained(error, &std::env::args_os().nth(1).unwrap_or_default());
@@ -175,19 +177,19 @@ pub fn main_of(edition: Edition) -> ExitCode {
         && json
         && !out::has_answered()
     {
-        // Where that fails too, stderr has it.
+        // Ignore write errors, because the error has already been printed to stderr.
         let _ = out::line(error);
     }
     ExitCode::from(code)
 }
 
-/// Whether the verb, or one below it, was told `--json`.
+/// Whether `--json` was passed to the command or to any of its subcommands.
 fn wants_json(words: &ArgMatches) -> bool {
     matches!(words.try_get_one("json"), Ok(Some(true)))
         || words.subcommand().is_some_and(|(_, words)| wants_json(words))
 }
 
-/// How long a coordinator that was told to stop may hold up the end.
+/// Maximum time that a stopping coordinator's tasks may delay the process exit.
 const EXIT_MAX: Duration = Duration::from_secs(1);
 
 fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
@@ -197,8 +199,8 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
         .build()?;
     let serves = matches!(verb, Verb::Coordinator(_));
     let ended = runtime.block_on(async {
-        // The futures are large, and a stack is not the place for them. A verb that can end in
-        // several ways returns which.
+        // Box the futures, because they are too large for the stack. Subcommands with several
+        // possible outcomes return early.
         match verb {
             Verb::Watch(args::Watch { web: true, run, coordinated, .. }) => {
                 Box::pin(web::show_run(&coordinated, run.as_deref(), None)).await?
@@ -278,8 +280,9 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
         }
         Ok(Ended::Success)
     });
-    // What still runs has been told to stop, and a blocking call must not hold the exit. Those
-    // who are connected to a coordinator hear of its end even if its last write never ends.
+    // All remaining tasks have been cancelled, and a blocking call must not delay the exit. A
+    // coordinator gets a short grace period so that its clients see the shutdown, even if its last
+    // disk write hangs.
     runtime.shutdown_timeout(if serves { EXIT_MAX } else { Duration::ZERO });
     ended
 }

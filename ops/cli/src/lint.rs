@@ -1,4 +1,4 @@
-//! `stead lint`: checks pipelines and actions without running them, and without a network.
+//! `stead lint`: checks workflows and actions offline, without running them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,21 +16,23 @@ use crate::find::{self, FindError};
 use crate::out;
 use crate::text::{columns, count, folded};
 
-/// What the file of an action is called.
+/// File names of action metadata.
 const ACTIONS: [&str; 2] = ["action.yml", "action.yaml"];
 
-/// Where a project keeps its own, a folder each, besides the one that it may be itself.
+/// The conventional directory for a repository's local actions, with one subdirectory per action.
 const ACTIONS_FOLDER: &str = ".github/actions";
 
-/// What was said, by file, line and column: the overlay and called workflows are checked with each that has them.
+/// The diagnostics that have been reported, as (file, line, column, message). The set removes
+/// duplicates, because the overlay and reusable workflows are checked once for each workflow that
+/// uses them.
 type Known = BTreeSet<(PathBuf, u32, u32, String)>;
 
-/// Checks the files named, those in the folders named, or all that are found here, with the source's own actions that
-/// they use, and prints what is wrong.
+/// Checks the given files and directories, or all workflows of the current project, and prints the
+/// diagnostics. Also checks the local actions that the workflows use.
 ///
 /// # Errors
 ///
-/// [`Failure::Printed`] where one of them has an error; warnings are none.
+/// [`Failure::Printed`] if any file has an error. Warnings do not cause a failure.
 pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
     let here = std::env::current_dir()?;
     let files = files(&args.files, &here)?;
@@ -67,7 +69,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
         }
     }
     match format {
-        // Where nobody looks, no news is good news.
+        // Print a success message only on a terminal, so that scripts get no output.
         LintFormat::Text if is_good && std::io::IsTerminal::is_terminal(&std::io::stdout()) => {
             out::line(format_args!("no errors in {}", count(files.len() as u64, "file")))?;
         }
@@ -83,7 +85,8 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
     for path in named {
         match here.join(path).is_dir() {
             true => files.extend(in_folder(path)?),
-            // What it says is checked with each workflow.
+            // For an overlay file, also check all workflows, because the overlay's settings are
+            // validated against each workflow.
             false => match source_of_overlay(&here.join(path)) {
                 Some(source) => files.extend([find::all(source)?, vec![path.clone()]].concat()),
                 None => files.push(path.clone()),
@@ -91,7 +94,8 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
         }
     }
     if named.is_empty() {
-        // As `stead run` does, from a folder within the project.
+        // Like `stead run`, search the parent directories, so that the command works from a
+        // subdirectory of the project.
         let has_some = |folder: &&Path| find::all(folder).is_ok_and(|files| !files.is_empty());
         let own = in_folder(here);
         let has_pipelines = own
@@ -112,7 +116,7 @@ fn source_of_overlay(file: &Path) -> Option<&Path> {
     file.ancestors().nth(2).filter(|_| file.ends_with(OVERLAY_FILE))
 }
 
-/// The one that the folder is, those that it holds, and those that it keeps as a project does.
+/// Finds action metadata files in `folder`, in its direct subdirectories and in `.github/actions`.
 fn actions_in(folder: &Path) -> Vec<PathBuf> {
     let holders = [folder.to_owned(), folder.join(ACTIONS_FOLDER)];
     let inside = holders.iter().flat_map(std::fs::read_dir).flatten().flatten().map(|it| it.path());
@@ -121,7 +125,7 @@ fn actions_in(folder: &Path) -> Vec<PathBuf> {
     files.filter(|file| is_action(file) && file.is_file()).collect()
 }
 
-/// Those of its source that a workflow names by `./`, wherever they lie.
+/// Finds the metadata files of the local actions that a workflow uses with `uses: ./PATH`.
 fn actions_used(workflow: &Path) -> Vec<PathBuf> {
     let Some((found, pipeline)) = find::parse(workflow, Path::new(".")) else { return Vec::new() };
     let steps = pipeline.all_jobs().into_iter().flat_map(|job| &job.steps);
@@ -136,14 +140,18 @@ fn actions_used(workflow: &Path) -> Vec<PathBuf> {
     files.filter(|file| is_action(file) && is_own(file)).collect()
 }
 
-/// Among workflows, that is the name of one more.
+/// Whether `file` is action metadata. In a workflow directory, a file named `action.yml` is a
+/// workflow.
 fn is_action(file: &Path) -> bool {
     ACTIONS.iter().any(|name| file.ends_with(name))
         && !file.parent().is_some_and(find::holds_pipelines)
 }
 
-/// Where the folder has none at the usual places, it is one of these itself, or holds workflows
-/// beside other things.
+/// Lists the workflows, actions and overlay in a directory.
+///
+/// If the standard workflow directories are empty, this function tries `workflows/` and then the
+/// directory itself. Outside a standard directory, a YAML file in the directory itself counts only
+/// if it has a `jobs:` key.
 fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     let mut files = find::all(folder)?;
     if files.is_empty() {
@@ -153,7 +161,7 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
         files = find::yaml_files(folder)?;
         let are_all = folder.canonicalize().is_ok_and(|it| find::holds_pipelines(&it));
         files.retain(|file| {
-            // What cannot be read is told.
+            // Keep unreadable files, so that the read error is reported.
             are_all
                 || find::read(file).map_or(true, |text| {
                     text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"jobs:"))
@@ -167,12 +175,13 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     if files.is_empty() { Err(FindError::None(folder.to_owned())) } else { Ok(files) }
 }
 
-/// What is to say of the file, and whether it can run.
+/// Returns the formatted diagnostics for a file, and whether the file is valid.
 fn check(file: &Path, here: &Path, known: &mut Known) -> Result<(String, bool), FindError> {
     with(file, here, known, |checked| checked.told(usize::MAX))
 }
 
-/// `from_source`: files are named from the top of the source, and not from here.
+/// Returns the diagnostics for a file, and whether the file is valid. With `from_source`, paths are
+/// relative to the source directory instead of the working directory.
 fn diagnose(
     file: &Path,
     here: &Path,
@@ -213,7 +222,7 @@ fn with<T>(
         let (said, called) = (said.as_deref().map_err(Vec::as_slice), &<_>::default());
         return Ok(check(Checked { said, found: &found, text, overlay: Some(text), called }));
     }
-    // Under the name that the overlay knows it by.
+    // Parse the workflow under its source-relative name, which the overlay uses to refer to it.
     let (overlay, called) =
         (find::overlay(&found.source)?, &find::called(&found, text, &|_| None)?);
     let overlay = overlay.as_deref();
@@ -222,7 +231,7 @@ fn with<T>(
     Ok(check(Checked { said: said(&parsed), found: &found, text, overlay, called }))
 }
 
-/// A path as part of an address: RFC 3986.
+/// Percent-encodes a path for use in a URI (RFC 3986).
 fn uri(path: &str) -> String {
     let mut uri = String::with_capacity(path.len());
     for byte in path.bytes() {
@@ -236,13 +245,14 @@ fn uri(path: &str) -> String {
     uri
 }
 
-/// Version 2.1.0 of the format, for what shows results of scanners beside the code.
+/// Formats the diagnostics as SARIF 2.1.0, the input format of code scanning tools.
 fn to_sarif(all: &[Diagnostic]) -> Value {
     let results = all.iter().map(|one| {
         let hint = one.hint.iter().map(|hint| format!(" ({hint})"));
         let place = json!({
             "artifactLocation": {"uri": uri(&one.file), "uriBaseId": "%SRCROOT%"},
-            // Where the whole file is meant, its beginning is as good a place to look at.
+            // A diagnostic for the whole file has line 0. Point to the start of the file in that
+            // case.
             "region": {"startLine": one.line.max(1), "startColumn": one.column.max(1)},
         });
         json!({

@@ -1,5 +1,7 @@
-//! A whole farm in this process: the coordinator, and an agent if jobs are to run,
-//! talking over memory with the services that a fleet uses.
+//! The in-process farm behind `stead run`: one coordinator and, if jobs have to run, one agent.
+//!
+//! The coordinator and the agent use the same gRPC services as a real farm, over in-memory
+//! connections.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -33,51 +35,55 @@ use crate::follow;
 use crate::host::{program, resources};
 use crate::visitors::Visitors;
 
-/// The file in the state which names the farm that took the last `stead submit`.
+/// File in the state directory that records which farm received the last `stead submit`.
 pub const SUBMITTED_TO: &str = "submitted-to";
 
-/// The agent's folder in that.
+/// The agent's subdirectory of the state directory.
 const AGENT_DIR: &str = "agent";
 
-/// The file in the state that whoever uses it has locked.
+/// The lock file of the state directory.
 pub const LOCK: &str = "LOCK";
 
-/// How long a state is waited for whose process does not answer for it.
+/// How long to wait for the lock if the process that holds it does not serve the state directory's
+/// socket.
 pub const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Connections in memory that wait to be accepted.
+/// Maximum number of in-memory connections that wait to be accepted.
 const CONNECTIONS_MAX: usize = 8;
 
-/// Segments of the log of a farm of one: it is made and zeroed on a person's disk at the first run,
-/// and read at each.
+/// Size of a Raft log segment. Segments are small because the first run creates and zeroes one, and
+/// every run reads it.
 const SEGMENT_BYTES: u64 = 128 << 10;
 
-/// Ended runs that `stead run` still knows: every start loads them.
+/// Number of finished runs that are retained. The number is small because every start loads all of
+/// them.
 const FINISHED_RUNS_KEPT: usize = 100;
 
-/// Blobs that a farm of one keeps.
+/// Size limit of the local blob store.
 const STORE_BYTES_MAX: u64 = 10 << 30;
 
-/// Leases that the one agent holds ahead for each slot, and so many more while jobs are short: then the ends
-/// of those before and the starts of those after are committed many at a time.
+/// Number of leases that the agent holds in advance for each slot, and the number of extra leases
+/// while jobs are short. Leasing ahead lets the coordinator commit the starts and results of many
+/// jobs in one batch.
 const LEASES_AHEAD_PER_SLOT: u32 = 3;
 const LEASES_FOR_SHORT_JOBS: u32 = 24;
 
-/// Longest process id in a lock file, bytes.
+/// Width of the process ID in the lock file, in bytes.
 const PID_BYTES_MAX: u64 = 20;
 
-/// How long the parts may take to stop.
+/// Timeout for shutting down the whole farm.
 const STOP_MAX: Duration = Duration::from_secs(10);
 
-/// How long the agent may take of that: it removes what jobs left. The next one goes on with the rest.
+/// The part of `SHUTDOWN_TIMEOUT` that the agent may spend on deleting job files. The next agent
+/// deletes any remaining files.
 const AGENT_STOP_MAX: Duration = Duration::from_secs(5);
 
-/// The agent of a farm of one.
+/// Settings for the in-process agent.
 #[derive(Clone, Debug)]
 pub struct AgentOptions {
     pub slots: u32,
     pub labels: Vec<String>,
-    /// By label, which of them stand for a machine.
+    /// Maps a label to the container image in which jobs with that label run.
     pub images: BTreeMap<String, String>,
     pub actions: ActionSettings,
     pub user: RunAs,
@@ -121,7 +127,7 @@ impl AgentOptions {
     }
 }
 
-/// A coordinator in this process, with or without an agent.
+/// An in-process coordinator and its optional agent.
 #[derive(Debug)]
 pub struct Farm {
     coordinator: Arc<Coordinator>,
@@ -130,34 +136,36 @@ pub struct Farm {
     agent: JoinSet<anyhow::Result<()>>,
     stop_agent: CancellationToken,
     health: Health,
-    /// Until then the agent makes itself ready, and nobody answers it.
+    /// The agent's connection blocks until this token is cancelled. The agent initializes itself in
+    /// the meantime.
     agent_may_ask: CancellationToken,
     visitors: Visitors,
     connect: Port,
     channel: OnceLock<Channel>,
     data_dir: PathBuf,
-    /// Held until everything has stopped.
+    /// The lock on the state directory, which is held until shutdown is complete.
     _lock: Flock<File>,
 }
 
 impl Farm {
-    /// Starts the coordinator on the state in `data_dir`, which is made if it is not there, and beside it
-    /// the agent, which registers from [`Farm::open`] on.
+    /// Starts the coordinator, and an agent if `options` is set. Creates `data_dir` if necessary.
+    /// The agent registers only after [`LocalFarm::open`] is called.
     ///
     /// # Errors
     ///
-    /// What keeps it from starting: above all, that another process uses the state.
+    /// [`Failure`] if the farm cannot start, most often because another process is using the state
+    /// directory.
     pub async fn start(
         data_dir: &Path,
         alone: Alone,
         options: Option<AgentOptions>,
     ) -> Result<Self, Failure> {
-        // Jobs are told of it, and run elsewhere.
+        // Use an absolute path, because jobs receive the path and run in other directories.
         let data_dir = &std::path::absolute(data_dir).map_err(anyhow::Error::from)?;
         make_state(data_dir).with_context(|| {
             format!("cannot create the state directory `{}`", data_dir.display())
         })?;
-        // Without `..`, which patterns of paths know nothing of.
+        // Resolve `..`, which path patterns cannot match.
         let data_dir = &data_dir.canonicalize().map_err(anyhow::Error::from)?;
         let lock = lock(data_dir)?;
         let mut config = steading_coordinator::Config::new(data_dir.join("coordinator"));
@@ -168,9 +176,10 @@ impl Farm {
         config.alone = Some(Alone { resources: Some(resources), ..alone });
         config.slots_for_short_jobs = LEASES_FOR_SHORT_JOBS;
         config.finished_runs_kept = FINISHED_RUNS_KEPT;
-        // Only the newest run has a waiting client.
+        // Old runs need no grace period before deletion, because only the newest run can have a
+        // client waiting for its result.
         config.finished_run_grace_ms = 0;
-        // A person's own disk: its owner knows how full it may be.
+        // Do not reserve disk space or enforce a minimum of free space on the user's own machine.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);
         let [stop_serving, stop_agent, agent_may_ask] = [(); 3].map(|()| CancellationToken::new());
@@ -187,7 +196,8 @@ impl Farm {
         }
         let started = Box::pin(Coordinator::start_sharing(config, share)).await;
         if started.is_err() {
-            // Else the next one would take it for killed. What it says follows from that error.
+            // Stop the agent cleanly, so that the next agent does not treat this one as crashed.
+            // Ignore the agent's error, which is a consequence of the coordinator's error.
             stop_agent.cancel();
             let _ = tokio::time::timeout(AGENT_STOP_MAX, join(&mut agent)).await;
         }
@@ -217,28 +227,32 @@ impl Farm {
         })
     }
 
-    /// The command's connection, over memory.
+    /// The in-memory channel from this command to the coordinator.
     pub fn channel(&self) -> Channel {
         self.channel.get_or_init(|| channel(&self.connect, None)).clone()
     }
 
-    /// The coordinator's own store: nothing is copied to reach it.
+    /// The coordinator's blob store, for direct access without copying.
     pub fn store(&self) -> Store {
         self.coordinator.store()
     }
 
-    /// Ends what a process left that was killed. By force: what those runs do `always()` would run
-    /// unseen, and with the options of the next. Before [`Farm::open`].
+    /// Cancels the runs that a killed `stead run` left unfinished. Must be called before
+    /// [`LocalFarm::open`].
+    ///
+    /// The cancellation is forced. Otherwise the `always()` steps of those runs would run
+    /// unnoticed, with the options of the next run.
     ///
     /// # Errors
     ///
-    /// [`Failure::Farm`] where the state cannot be written.
+    /// [`Failure::Farm`] if the state cannot be written.
     pub async fn end_earlier_runs(&self) -> Result<(), Failure> {
         let at = Coordinators::here(self.channel());
         for run in self.coordinator.open_runs() {
             let cancel =
                 |force| follow::cancel(&at, run, "the `stead run` process was killed", force);
-            // It may have ended since, and the state of an older version knows no force.
+            // Forced cancellation fails if the run has just finished, or if the state comes from an
+            // older version that does not support it.
             if cancel(true).await.is_err() && self.coordinator.open_runs().contains(&run) {
                 cancel(false).await?;
             }
@@ -246,12 +260,12 @@ impl Farm {
         Ok(self.coordinator.expire_leases().await?)
     }
 
-    /// Where its state is.
+    /// The state directory.
     pub fn data_dir(&self) -> &Path {
         &self.data_dir
     }
 
-    /// Where the agent keeps what it has.
+    /// The agent's data directory.
     pub fn agent_dir(&self) -> PathBuf {
         self.data_dir.join(AGENT_DIR)
     }
@@ -260,12 +274,16 @@ impl Farm {
         Blobs::Local(self.store())
     }
 
-    /// Lets the agent take jobs, and other processes of this user read logs and cancel while the run goes on.
-    /// Where that cannot be, as in a folder with a very long path, they have to wait.
+    /// Lets the agent accept jobs, and serves a Unix socket through which the user's other `stead`
+    /// commands can read logs or cancel the run.
+    ///
+    /// If the socket cannot be bound, for example because its path is too long, those commands have
+    /// to wait for the lock.
     pub fn open(&mut self) {
         self.agent_may_ask.cancel();
         let path = socket(&self.data_dir);
-        // What a killed process left; the lock says that it is nobody's.
+        // Delete a socket left by a killed process. This process holds the lock, so the socket is
+        // not in use.
         let _ = std::fs::remove_file(&path);
         match UnixListener::bind(&path) {
             Ok(listener) => {
@@ -275,7 +293,8 @@ impl Farm {
                 let note = move |new: std::io::Result<_>| new.inspect(|it| visitors.note(it));
                 let mut incoming = UnixListenerStream::new(listener).map(note).peekable();
                 self.serving.spawn(async move {
-                    // Mostly nobody comes, and no services are made.
+                    // Build the gRPC services only after the first connection, because most runs
+                    // get none.
                     if stop.run_until_cancelled(incoming.peek()).await.is_none() {
                         return Ok(());
                     }
@@ -288,8 +307,8 @@ impl Farm {
         }
     }
 
-    /// Resolves when the agent or the coordinator has ended by itself, which neither should. Why the latter has,
-    /// [`Farm::stop`] says.
+    /// Resolves with an error if the agent or the coordinator stops unexpectedly.
+    /// [`LocalFarm::stop`] returns the cause of a coordinator failure.
     pub async fn broken(&mut self) -> anyhow::Error {
         tokio::select! {
             () = self.coordinator.failed() => anyhow::anyhow!("the run cannot continue"),
@@ -301,11 +320,12 @@ impl Farm {
         }
     }
 
-    /// Stops the agent, and once that has signed off the listeners and the coordinator.
+    /// Stops the agent first. After the agent has deregistered, stops the listeners and the
+    /// coordinator.
     ///
     /// # Errors
     ///
-    /// What a part says that could not stop well, or in time.
+    /// Fails if the agent or the coordinator reports an error, or if the shutdown times out.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         self.stop_agent.cancel();
         let has_ended = CancellationToken::new();
@@ -323,7 +343,7 @@ impl Farm {
             self.visitors.gone().await;
             self.stop_serving.cancel();
             let serving = join(&mut self.serving).await;
-            // Best effort: the next one to listen removes it, too.
+            // Ignore errors, because the next start also deletes the socket.
             let _ = std::fs::remove_file(socket(&self.data_dir));
             let coordinator = match Arc::try_unwrap(self.coordinator) {
                 Ok(coordinator) => coordinator.stop().await,
@@ -341,7 +361,8 @@ impl Farm {
     }
 }
 
-/// A connection over memory, which is made when it is first used, and not before the `sign`.
+/// Creates an in-memory channel that connects on first use. If `gate` is set, the channel connects
+/// only after that token is cancelled.
 fn channel(connect: &Port, sign: Option<CancellationToken>) -> Channel {
     let connect = connect.clone();
     channel::lazy(&no_address(), move || {
@@ -355,7 +376,7 @@ fn channel(connect: &Port, sign: Option<CancellationToken>) -> Channel {
     })
 }
 
-/// The socket of a farm of one, while it runs.
+/// The path of the Unix socket that a running `stead run` serves.
 pub fn socket(data_dir: &Path) -> PathBuf {
     data_dir.join("socket")
 }
@@ -368,8 +389,10 @@ async fn join(set: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Result<()> {
     outcome
 }
 
-/// The folder, for this user only, and ignored by git whatever the project's own
-/// `.gitignore` says. Those above it are as open as any: others may have something there.
+/// Creates the state directory with access for the current user only, and adds a `.gitignore` that
+/// ignores all of its contents.
+///
+/// Parent directories get the default permissions, because other users may keep files in them.
 pub fn make_state(data_dir: &Path) -> std::io::Result<()> {
     if data_dir.join(".git").exists() {
         let why = "it is the root of a Git repository; use a dedicated directory";
@@ -386,8 +409,8 @@ pub fn make_state(data_dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The folder for an agent's state, made if it is not there. Without `..`, which patterns of paths
-/// know nothing of.
+/// Creates an agent's data directory if necessary. Returns the canonical path, because path
+/// patterns cannot match `..`.
 pub fn made(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let make = || {
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(data_dir)?;
@@ -403,14 +426,16 @@ pub fn made(data_dir: &Path) -> anyhow::Result<PathBuf> {
 )]
 pub struct InUse(PathBuf, String);
 
-/// Takes the state for this process. The lock ends with the process, however it ends.
+/// Locks the state directory. The operating system releases the lock when the process exits, even
+/// after a crash.
 pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
     let path = data_dir.join(LOCK);
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let file = file.with_context(|| format!("cannot open `{}`", path.display()))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(mut lock) => {
-            // Over the one before: to cut a file to nothing waits for the disk.
+            // Overwrite the previous process ID with a padded value, because truncating a file
+            // waits for the disk.
             let holder = format!("{:<1$}", std::process::id(), PID_BYTES_MAX as usize);
             let write = lock.write_all(holder.as_bytes());
             write.with_context(|| format!("cannot write `{}`", path.display()))?;
@@ -418,7 +443,7 @@ pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
         }
         Err((mut file, Errno::EWOULDBLOCK)) => {
             let mut holder = String::new();
-            // Who it is helps; that it is someone is known without.
+            // Ignore read errors, because the process ID is needed only for the error message.
             let _ = Read::by_ref(&mut file).take(PID_BYTES_MAX).read_to_string(&mut holder);
             let holder = if holder.is_empty() { "?" } else { holder.trim() };
             Err(Failure::Farm(InUse(data_dir.to_owned(), holder.to_owned()).into()))

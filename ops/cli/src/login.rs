@@ -1,4 +1,4 @@
-//! `stead login`: a certificate for a person or a program, and the context that names it.
+//! `stead login`: exchanges a join token for a client certificate and writes a context file.
 
 use std::path::{Path, PathBuf};
 
@@ -16,11 +16,12 @@ use crate::out;
 use crate::out::tell_line;
 use crate::text::{count, quoted_path};
 
-/// Redeems the token, and writes a context file with all coordinators, those that were named first.
+/// Redeems the join token and writes the context file. The file lists the endpoints from the
+/// command line first, followed by the farm's other coordinators.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the token is refused, or nothing can be written.
+/// [`Failure`] if the token is rejected or the files cannot be written.
 pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     let token: JoinToken = args
         .token
@@ -60,7 +61,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
         )));
     }
     let identity = identity_of(&path);
-    // `farm` and `farm.json` would share it.
+    // The context files `farm` and `farm.json` would share the same certificate directory.
     let twins = ["", "json"].map(|ending| identity.with_extension(ending));
     if !path.exists() && twins.iter().any(|it| it.is_file()) && tls::IdentityFiles::exist(&identity)
     {
@@ -71,7 +72,8 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
         )));
     }
     let before = tls::Identity::load(&identity).ok().map(|it| it.current().certified.id.clone());
-    // Who tries out the token of a CI server may be the only admin.
+    // Do not replace an admin login by accident. The farm's only admin may just be testing a token
+    // for a CI server.
     if let Some(admin) =
         before.as_ref().filter(|it| !is_named && it.role() == Role::Admin && it.id() != name)
     {
@@ -100,7 +102,8 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     })?;
     let id = joined.identity.current().certified.id.to_string();
     let mut others = addresses(&Coordinators::new(named, Some(joined.identity)), true).await;
-    // One may be named otherwise than it calls itself.
+    // Count the endpoints that the farm reported, because the user may have specified a coordinator
+    // under another name.
     let known = if others.is_empty() { endpoints.len() } else { others.len() };
     let known = count(known as u64, "coordinator");
     others.retain(|other| !endpoints.contains(other));
@@ -109,7 +112,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     context::store(&path, &context).map_err(Failure::of_named)?;
     crate::door::tokens(&path, Some(&args.token))?;
     let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
-    // For scripts: people are told below.
+    // Write to stdout only for scripts. The message for interactive users goes to stderr below.
     if args.json {
         let (file, all) = (file.to_string(), context.coordinators);
         out::line(json!({ "id": id, "name": name, "context": file, "coordinators": all }))?;
@@ -139,7 +142,10 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     Ok(())
 }
 
-/// By its name alone: a copy of a context names the folder of the original. Those of `farm.admin` and `farm.ci` are two.
+/// The certificate directory for a context file.
+///
+/// The path depends only on the file's name, because the `identity` field of a copied file would
+/// still point to the original's directory. `farm.admin` and `farm.ci` get separate directories.
 fn identity_of(context: &Path) -> PathBuf {
     let mut longer = context.as_os_str().to_owned();
     longer.push(".identity");
@@ -149,7 +155,8 @@ fn identity_of(context: &Path) -> PathBuf {
     }
 }
 
-/// A context names its folder beside itself, so that both can be moved.
+/// Makes the certificate directory relative to the context file if both have the same parent, so
+/// that they can be moved together.
 fn beside(context: &Path, identity: &Path) -> PathBuf {
     let name = identity.file_name().filter(|_| identity.parent() == context.parent());
     name.map_or_else(|| identity.to_owned(), PathBuf::from)

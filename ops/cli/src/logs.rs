@@ -1,4 +1,4 @@
-//! `stead logs`: what the jobs of a run printed.
+//! `stead logs`: prints the logs of a run's jobs.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -24,15 +24,15 @@ use crate::screen::render::{called, whence};
 use crate::services::Pipelines;
 use crate::text::{clean, count};
 
-/// How often a run is looked at whose jobs have all ended, and that goes on.
+/// Polling interval while `--follow` waits for more jobs to be planned or started.
 const PLAN_POLL: Duration = Duration::from_millis(250);
 
-/// Prints the logs as they are: one job after the other, each step under its name
-/// where more than one step is printed. That the store has lost one is the farm's fault.
+/// Prints the logs one job at a time, with a heading for each step unless `--step` is passed. A log
+/// that the store has lost counts as a farm failure.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run or job, or the farm does not answer.
+/// [`Failure`] if the run or job does not exist, or if the farm is unreachable.
 pub(crate) async fn run(mut args: args::Logs) -> Result<Ended, Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
@@ -56,11 +56,13 @@ async fn print_run(
     let mut told = HashSet::new();
     loop {
         let run = reach.run(id).await?;
-        // A job that needs others is planned when these have ended.
+        // An unfinished run can gain jobs, because a job is planned only after the jobs in its
+        // `needs` have finished.
         let goes_on = run.conclusion() == v1::Conclusion::Unspecified;
         let may_grow = args.follow && goes_on;
         let wanted = match jobs(&run, named) {
-            // It was to come, and its caller has been planned since.
+            // The job was expected earlier, but its calling job has been planned since. Keep
+            // waiting.
             Err(_) if may_grow && !told.is_empty() => Vec::new(),
             Err(error) if goes_on => {
                 let to_come = explain::jobs(reach, id, named.unwrap_or_default().to_owned()).await;
@@ -77,7 +79,7 @@ async fn print_run(
             wanted => wanted?,
         };
         let several = wanted.len() > 1;
-        // Not all were tried as often.
+        // Jobs have different numbers of attempts, so some may not have the requested attempt.
         let has_it = |job: &&v1::Job| {
             job.attempt >= args.attempt.unwrap_or(0) || args.follow && !is_done(job)
         };
@@ -88,7 +90,7 @@ async fn print_run(
                 "{of} has no attempt {asked}; the latest attempt is {last}"
             )));
         }
-        // A retry may have skipped one that ran before.
+        // A retry may have skipped a job that ran in an earlier attempt.
         let has_run = |job: &&v1::Job| {
             job.attempt > 0
                 && (args.attempt.is_some() || job.conclusion() != v1::Conclusion::Skipped)
@@ -106,7 +108,7 @@ async fn print_run(
             ));
             return Ok(());
         }
-        // One that may wait for long holds up no other's log.
+        // Postpone blocked jobs, so that they do not delay the logs of other jobs.
         let (waiting, begun): (Vec<&v1::Job>, Vec<_>) = (wanted.iter().copied())
             .filter(|job| has_run(job) && has_it(job) && !printed.contains(&job.job_id))
             .partition(|job| may_grow && args.attempt.is_none() && !job.waiting.is_empty());
@@ -118,7 +120,8 @@ async fn print_run(
             ));
         }
         let new = Vec::from_iter(begun.into_iter().filter(|job| printed.insert(job.job_id)));
-        // Who calls a workflow gets more jobs as those of it end.
+        // A job that calls a reusable workflow expands into more jobs as the called workflow
+        // progresses.
         let is_called = |job: &&v1::Job| {
             let own = [&job.key, &job.name, &format!("job-{}", job.job_id)];
             job.key.contains('/')
@@ -138,7 +141,7 @@ async fn print_run(
             } else {
                 String::new()
             };
-            // Who went away, as `head` does, has read enough.
+            // Stop if the reader has closed the pipe, as `head` does.
             if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, args, lost).await? {
                 return Ok(());
             }
@@ -150,7 +153,8 @@ async fn print_run(
                 "note: {what} because no step has run; see `stead explain{arguments} {id}`\n"
             ));
         } else if !may_grow && !out::has_answered() && !lost.get() {
-            // A new leader has only what was sent to it: the rest comes with the result.
+            // A new leader has only the log output that it received itself. The rest becomes
+            // available when the job finishes.
             out::tell(match new.iter().all(|job| args.follow || is_done(job)) {
                 true => "note: the log is empty\n",
                 false => "note: no log output is available yet; pass `--follow` to wait for it\n",
@@ -169,7 +173,7 @@ fn is_done(job: &v1::Job) -> bool {
     job.status() == v1::job::Status::Done
 }
 
-/// Whether somebody still reads.
+/// Prints one job's log. Returns `false` if stdout has been closed.
 async fn print_job(
     reach: &Reach,
     run: &v1::Run,
@@ -194,7 +198,7 @@ async fn print_job(
         true => reach.result(run, job).await,
         false => result_of(reach, of).await,
     };
-    // Who follows one that waits gets its next attempt.
+    // When following a job that is waiting to be retried, ignore the previous attempt's result.
     let is_of_it = job.started_ms > 0 || args.attempt.is_some() || !args.follow;
     let result = result.filter(|_| is_of_it).unwrap_or_default();
     let mut log = Log {
@@ -215,7 +219,8 @@ async fn print_job(
     }
     let mut place = Place::default();
     if of.stream.is_none() {
-        // Of an older agent or coordinator, what actions did before the first step comes after all steps.
+        // Print the pre-steps of actions first. Older agents and coordinators send those logs after
+        // the logs of all other steps.
         let first = result.steps.iter().map(|step| step.index);
         let first: Vec<u32> = first.take_while(|index| *index >= STAGES_FROM).collect();
         if !first.is_empty() {
@@ -230,33 +235,35 @@ async fn print_job(
     Ok(log.print(reach, of, &mut place).await? && log.end_line()?)
 }
 
-/// Of an attempt that the job's row does not speak of. Without it steps have their numbers.
+/// Fetches the result of a specific attempt, which the job's row does not reference. Without a
+/// result, headings show only step numbers.
 async fn result_of(reach: &Reach, of: LogOf) -> Option<JobResult> {
     let request = v1::GetAttemptRequest { run_id: of.run, job_id: of.job, attempt: of.attempt };
     let attempt = reach.ask("read the attempt", &request, Pipelines::get_attempt).await.ok()?;
     serde_json::from_slice(&attempt.result).ok()
 }
 
-/// The log of a job, as far as it is printed.
+/// The state for printing one job's log.
 struct Log<'a> {
     job: Cow<'a, str>,
-    /// Of steps and stages.
+    /// The names of the steps, including pre- and post-steps, by log stream.
     names: HashMap<u32, String>,
     has_headings: bool,
-    /// The stream that stands last.
+    /// The log stream that was printed last.
     current: Option<u32>,
-    /// Whose log that is.
+    /// The attempt that was printed last.
     attempt: Option<u32>,
-    /// What stands last has no end of line.
+    /// True if the last printed byte was not a newline.
     is_in_line: bool,
-    /// A file or a pipe gets the log as it is.
+    /// Filters control sequences if stdout is a terminal. Files and pipes receive the log
+    /// unchanged.
     on_terminal: Option<Harmless>,
-    /// Some log of the run was there, and is no more.
+    /// Set if the store has lost any log of the run.
     lost: &'a Cell<bool>,
 }
 
 impl Log<'_> {
-    /// Prints what there is from `place` on. Whether somebody still reads.
+    /// Prints the log from `position` onwards. Returns `false` if stdout has been closed.
     async fn print(
         &mut self,
         reach: &Reach,
@@ -276,8 +283,8 @@ impl Log<'_> {
             }
             Ok::<_, Failure>(true)
         };
-        // What is printed may end first, and what is read has to end with it: it waits for room,
-        // or for a job that says nothing.
+        // Stop reading as soon as printing stops. Otherwise the reader could block on a full
+        // channel, or on a job that prints nothing.
         let mut print = std::pin::pin!(print);
         let read = tokio::select! {
             read = read_log(reach.coordinators.clone(), of, place, to) => read,
@@ -289,7 +296,8 @@ impl Log<'_> {
         Ok(printed)
     }
 
-    /// Of steps that have begun since. Without them a step has its number.
+    /// Fetches the names of steps that have started since the last lookup. If the request fails,
+    /// headings show only step numbers.
     async fn ask_for_names(&mut self, reach: &Reach, of: LogOf) {
         let Ok(run) = reach.run(RunId::from_counter(of.run)).await else { return };
         if let Some(job) = run.jobs.iter().find(|job| job.job_id == of.job) {
@@ -320,7 +328,7 @@ impl Log<'_> {
         }
     }
 
-    /// The log of one step alone is printed as it is.
+    /// Ends an unfinished line. The log of a single step is printed without an added newline.
     fn end_line(&mut self) -> Result<bool, Failure> {
         if let Some(harmless) = &mut self.on_terminal {
             out::bytes(&harmless.end())?;
@@ -332,7 +340,7 @@ impl Log<'_> {
 
 fn names(job: &v1::Job, result: &JobResult) -> HashMap<u32, String> {
     let steps = job.steps.iter().map(|step| (step.index, &step.name, ""));
-    // Its lines are those of the job that executed it.
+    // Mark cached steps, because their log lines come from the job that originally ran them.
     let ended = result
         .steps
         .iter()
@@ -345,7 +353,7 @@ fn heading(stream: u32, names: &HashMap<u32, String>) -> String {
     if stream == JOB_LOG_STREAM {
         return "--- job\n".to_owned();
     }
-    // Of an attempt that was given back there is no result, which would have the names.
+    // An attempt that the agent returned unfinished has no result, so its step names are unknown.
     let name = names.get(&stream).filter(|it| !it.is_empty()).map_or_else(
         || match stream {
             ..STAGES_FROM => "",

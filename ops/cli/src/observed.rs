@@ -1,5 +1,6 @@
-//! What a process that serves shows of itself over plain HTTP: `/metrics` for Prometheus, and for whoever
-//! starts it again or sends it work `/healthz` and `/readyz`. None of it names a run, a job or a project.
+//! The plain HTTP server of a coordinator or agent for `/metrics`, `/healthz` and `/readyz`.
+//!
+//! The responses never contain the names of runs, jobs or projects.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -24,45 +25,47 @@ use tokio::time::{interval, timeout};
 
 use crate::exit::Failure;
 
-/// Most who ask at once: whoever has asked for longest makes room for another.
+/// Maximum number of concurrent connections. A new connection evicts the oldest one.
 const CONNECTIONS_MAX: usize = 32;
 
-/// How long somebody may take to say what he wants.
+/// Timeout for reading the request headers.
 const HEAD_MAX: Duration = Duration::from_secs(1);
 
-/// How long a connection may last: one request.
+/// Maximum lifetime of a connection. Each connection serves one request.
 const CONNECTION_MAX: Duration = Duration::from_secs(10);
 
-/// How often what was measured is summed up: else it stays in memory until somebody asks.
+/// Interval for aggregating histogram samples, which would otherwise accumulate in memory until the
+/// next scrape.
 const SUM_PERIOD: Duration = Duration::from_secs(5);
 
-/// Bounds of buckets, seconds: of writes to the disk, which are slow from half a second on, …
+/// Histogram buckets for disk syncs, in seconds. A sync of 0.5 seconds or more is considered slow.
 const SYNC_BUCKETS: [f64; 9] = [0.0005, 0.002, 0.008, 0.03, 0.1, 0.25, 0.5, 1.0, 2.0];
 
-/// … and of jobs.
+/// Histogram buckets for all other durations, such as those of jobs, in seconds.
 const JOB_BUCKETS: [f64; 9] = [1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 10_800.0, 21_600.0];
 
-/// Something that serves.
+/// A coordinator or agent that provides metrics and a readiness status.
 pub trait Observed: Sync {
-    /// Looks at what can be counted only now.
+    /// Updates the metrics that are computed at scrape time.
     fn observe(&self) -> impl Future<Output = ()> + Send;
 
-    /// Whether it may be sent work, or why not.
+    /// Returns `Ok` if the process is ready for work, and otherwise the reason why it is not.
     fn is_ready(&self) -> impl Future<Output = Result<(), String>> + Send;
 }
 
-/// Where it listens, and what is known.
+/// The HTTP listener and the handle to the Prometheus recorder.
 pub struct Observer {
     listener: TcpListener,
     known: PrometheusHandle,
 }
 
 impl Observer {
-    /// Listens at `address`, before anything is measured.
+    /// Binds `address` and installs the global metrics recorder. Call this before recording any
+    /// metric.
     ///
     /// # Errors
     ///
-    /// It cannot.
+    /// Fails if the address cannot be bound or the recorder cannot be installed.
     pub async fn listen(address: SocketAddr) -> Result<Self, Failure> {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot serve metrics on {address}"))?;
@@ -80,10 +83,10 @@ impl Observer {
         Ok(Self { listener, known })
     }
 
-    /// Answers for as long as somebody waits for this.
+    /// Serves requests until the future is dropped.
     pub async fn serve(self, observed: impl Observed) -> Infallible {
         let (mut connections, mut sums) = (FuturesUnordered::new(), interval(SUM_PERIOD));
-        // By age. Who drops one of these ends its connection.
+        // The open connections, oldest first. Dropping a sender closes its connection.
         let mut open: VecDeque<oneshot::Sender<Infallible>> = VecDeque::new();
         loop {
             tokio::select! {
@@ -107,7 +110,7 @@ impl Observer {
                         tokio::time::sleep(HEAD_MAX).await;
                     }
                 },
-                // Whoever asked hears nothing, and asks again.
+                // Ignore connection timeouts, because the client will retry.
                 Some(_) = connections.next() => (),
                 _ = sums.tick() => self.known.run_upkeep(),
             }
@@ -131,8 +134,8 @@ impl Observer {
         observed: &impl Observed,
     ) -> Response<Full<Bytes>> {
         let (status, text) = match request.uri().path() {
-            // Whoever hears this knows that the process does not stand still. That is all: it would not
-            // lead sooner for being started again.
+            // The liveness check only shows that the process responds. It ignores the cluster's
+            // state, because a restart would not speed up a leader election.
             "/healthz" => (StatusCode::OK, "ok\n".to_owned()),
             "/readyz" => match observed.is_ready().await {
                 Ok(()) => (StatusCode::OK, "ok\n".to_owned()),

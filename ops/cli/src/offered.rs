@@ -1,6 +1,8 @@
-//! Commands that are offered to people name the farm and the project that their own command named.
+//! Adds the current command's farm and project options to the `stead` commands that messages
+//! suggest.
 //!
-//! Many of them are worded by a coordinator, which knows neither.
+//! Many suggestions are written by a coordinator, which cannot know the options that the user
+//! passed.
 
 use std::ffi::OsStr;
 use std::sync::OnceLock;
@@ -10,7 +12,8 @@ use clap::{ArgMatches, Command};
 
 use crate::text::quoted;
 
-/// Options that say where. Of each group a command has one.
+/// Options that select a farm, and options that select a project. A command uses one option from
+/// each group.
 const PLACES: [&[&str]; 2] = [&["context", "coordinator", "data-dir"], &["project"]];
 
 /// A line that names one of these roles suggests a command for another person to run.
@@ -19,24 +22,26 @@ const OTHERS: [&str; 2] = ["an admin", "a project manager"];
 static GIVEN: OnceLock<Given> = OnceLock::new();
 
 struct Given {
-    /// All verbs; built where a command is offered, which is seldom.
+    /// Builds the clap definition of all subcommands. It is called lazily, because few invocations
+    /// suggest a command.
     verbs: fn() -> Command,
-    /// The words that name this process's own.
+    /// The subcommand path of this invocation, such as `release list `.
     verb: String,
     options: Vec<(&'static str, String)>,
 }
 
-/// Notes what this process was told. What the environment says, it says to the next one as well.
+/// Records this invocation's farm and project options. Values from environment variables are
+/// skipped, because a suggested command inherits the environment.
 pub fn note(verbs: fn() -> Command, words: &ArgMatches) {
     let _ = GIVEN.set(Given::of(verbs, words));
 }
 
-/// The command, which begins with `stead`, as it has to be typed here.
+/// Appends the recorded options to `command`, which starts with `stead`.
 pub fn command(command: &str) -> String {
     GIVEN.get().map_or_else(|| command.to_owned(), |given| given.command(command, command))
 }
 
-/// The text with [`command`] for each that it has in backticks.
+/// Applies [`command`] to every `stead` command in backticks in `text`.
 pub fn within(text: &str) -> String {
     GIVEN.get().map_or_else(|| text.to_owned(), |given| given.within(text))
 }
@@ -69,7 +74,8 @@ impl Given {
         lines.collect()
     }
 
-    /// `around`: where that speaks of such an option, it knows better.
+    /// Appends the recorded options that `command` accepts. Skips a group of options if the
+    /// surrounding text `around` already mentions one of them.
     fn command(&self, command: &str, around: &str) -> String {
         let mut whole = command.to_owned();
         let words = command
@@ -78,12 +84,14 @@ impl Given {
         let words = words.filter(|_| !OTHERS.iter().any(|who| around.contains(who)));
         let Some(words) = words.filter(|_| !self.options.is_empty()) else { return whole };
         let mut all = (self.verbs)();
-        // To build them all takes as long as a whole verb.
+        // Build only the two relevant subcommands, because building all of them takes as long as
+        // running a typical command.
         for first in [words, &self.verb].iter().filter_map(|it| it.split(' ').next()) {
             all.find_subcommand_mut(first).into_iter().for_each(Command::build);
         }
         let takes = |name| has_option(&all, words, name);
-        // Only verbs that ask a farm have a context. Who logs in has none yet, and is told what others have to say.
+        // Only subcommands that contact a farm accept `--context`. `stead login` is excluded,
+        // because the user has no context yet and its hints are commands for other people.
         let asks = has_option(&all, &self.verb, "context") && self.verb != "login ";
         for group in PLACES.iter().filter(|_| asks && takes("context")) {
             if group.iter().any(|name| around.contains(&format!("--{name}"))) {
@@ -96,7 +104,7 @@ impl Given {
     }
 }
 
-/// Whether the verb that these words begin with has it.
+/// Whether the subcommand at the start of `words` accepts the option `name`.
 fn has_option(all: &Command, words: &str, name: &str) -> bool {
     let mut verb = all;
     for word in words.split(' ') {

@@ -1,4 +1,6 @@
-//! Answers on stdout, and what people are told beside them.
+//! Writes command output to stdout, and notes and warnings to stderr.
+//!
+//! A closed pipe on stdout is not an error, so that commands work with `head` and pagers.
 
 use std::io::{ErrorKind, Write as _, stdout};
 use std::os::fd::AsFd as _;
@@ -16,37 +18,37 @@ use crate::text::{columns, folded, table_sparing};
 
 static HAS_ANSWERED: AtomicBool = AtomicBool::new(false);
 
-/// Whether some of an answer was written.
+/// Whether this module has written any output to stdout.
 pub fn has_answered() -> bool {
     HAS_ANSWERED.load(Ordering::Relaxed)
 }
 
-/// Writes lines for people to stderr.
+/// Writes text to stderr, wrapped to the terminal's width.
 pub fn tell(lines: impl AsRef<str>) {
     eprint!("{}", folded(lines.as_ref(), columns(std::io::stderr())));
 }
 
-/// [`tell()`] of one line, which is written as for `eprintln!`.
+/// Like `eprintln!`, but wraps the line with [`eprint_wrapped`].
 macro_rules! tell_line {
     ($($words:tt)*) => { $crate::out::tell(format!($($words)*) + "\n") };
 }
 pub(crate) use tell_line;
 
-/// Writes an answer. A reader that went away, as `head` does, has read what it wanted.
+/// Writes text to stdout, and ignores a closed pipe.
 ///
 /// # Errors
 ///
-/// [`Failure::Farm`] where the answer cannot be written: the caller would take half of it
-/// for all.
+/// [`Failure::Farm`] for any other write error, so that a script does not mistake partial output
+/// for the full output.
 pub fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
     bytes(text.to_string().as_bytes()).map(|_| ())
 }
 
-/// Writes a part of a long answer; `false` when nobody reads any more.
+/// Writes bytes to stdout. Returns `false` if the reader has closed the pipe.
 ///
 /// # Errors
 ///
-/// As [`print`].
+/// As for [`print`].
 pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
     HAS_ANSWERED.fetch_or(!bytes.is_empty(), Ordering::Relaxed);
     let mut out = stdout().lock();
@@ -57,15 +59,16 @@ pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
     }
 }
 
-/// Resolves when the reader of a pipe went away, so that nobody waits for what would be
-/// written next; of a file or a terminal never.
+/// Resolves when the reader closes the stdout pipe, so that a command can stop waiting for more
+/// output. Never resolves if stdout is a file or a terminal.
 pub(crate) async fn unread() {
     static GONE: LazyLock<watch::Receiver<bool>> = LazyLock::new(|| {
         let (gone, heard) = watch::channel(false);
-        // A thread of its own: it waits as long as the process lives. Without one nobody hears.
+        // Use a dedicated thread, because the poll may block until the process exits. If the thread
+        // cannot start, a closed pipe is not detected.
         let _ = std::thread::Builder::new().name("reader".to_owned()).spawn(move || {
             let out = stdout();
-            // Errors and ends are told without being asked for.
+            // `poll` always reports errors and hangups, even with an empty event mask.
             let mut waits = [PollFd::new(out.as_fd(), PollFlags::empty())];
             if poll(&mut waits, PollTimeout::NONE).is_ok() {
                 gone.send_replace(true);
@@ -78,39 +81,40 @@ pub(crate) async fn unread() {
     }
 }
 
-/// Writes sentences, as [`print`] does. They go on below where a terminal is too narrow, and their commands
-/// are [`offered`].
+/// Writes a line of prose to stdout. Wraps the text to the terminal's width, and adds farm options
+/// to any suggested commands.
 ///
 /// # Errors
 ///
-/// As [`print`].
+/// As for [`print`].
 pub fn prose(text: impl AsRef<str>) -> Result<(), Failure> {
     line(folded(&offered::within(text.as_ref()), columns(stdout())))
 }
 
-/// Writes a table as [`table_sparing`] lays it out, or where it has only its head the line `without`.
+/// Writes a table laid out by [`table_with_optional_columns`], or `empty_message` if `rows`
+/// contains only the header.
 ///
 /// # Errors
 ///
-/// As [`print`].
+/// As for [`print`].
 pub fn table(rows: &[Vec<String>], spare: &[&str], without: &str) -> Result<(), Failure> {
     if rows.len() > 1 { print(table_sparing(rows, spare)) } else { line(without) }
 }
 
-/// Writes a line, as [`print`] does.
+/// Writes a line to stdout.
 ///
 /// # Errors
 ///
-/// As [`print`].
+/// As for [`print`].
 pub fn line(text: impl std::fmt::Display) -> Result<(), Failure> {
     print(format_args!("{text}\n"))
 }
 
-/// Writes a line for people: to stdout, unless that is a program's, which asked for JSON.
+/// Writes a human-readable line to stdout, or to stderr if stdout is reserved for JSON.
 ///
 /// # Errors
 ///
-/// As [`print`].
+/// As for [`print`].
 pub fn say(as_json: bool, text: impl std::fmt::Display) -> Result<(), Failure> {
     if !as_json {
         return line(text);
@@ -119,21 +123,22 @@ pub fn say(as_json: bool, text: impl std::fmt::Display) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes what [`say`] does, and for a program the object.
+/// Writes `text` with [`message`]. In JSON mode, also writes `object` to stdout.
 ///
 /// # Errors
 ///
-/// As [`print`].
+/// As for [`print`].
 pub fn answer(as_json: bool, object: Value, text: impl std::fmt::Display) -> Result<(), Failure> {
     say(as_json, text)?;
     if as_json { line(object) } else { Ok(()) }
 }
 
-/// The [`answer`] of a verb that did one thing to what has that name. `done`: as `removed`.
+/// Writes the [`result`] of a single action on the object called `name`. `done` is the action in
+/// the past tense, such as `removed`.
 ///
 /// # Errors
 ///
-/// As [`print`].
+/// As for [`print`].
 pub fn done(as_json: bool, name: &str, done: &str, text: String) -> Result<(), Failure> {
     answer(as_json, json!({ "name": name, "done": done }), folded(&text, columns(stdout())))
 }

@@ -1,24 +1,24 @@
-//! `KEY=VALUE` arguments.
+//! Parses `KEY=VALUE` arguments.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
 
 use crate::exit::Failure;
 
-/// Reads arguments of the form `KEY=VALUE`. The last of one key wins.
+/// Parses `KEY=VALUE` arguments. If a key is repeated, the last value wins.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where there is no `=`, or no key before it.
+/// [`Failure::Usage`] if an argument has no `=` or an empty key.
 pub fn read(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Failure> {
     texts.iter().map(|text| pair(flag, text)).collect()
 }
 
-/// Likewise, for names whose case does not count.
+/// Like [`parse_pairs`], but keys that differ only in case count as the same key.
 ///
 /// # Errors
 ///
-/// As [`read`].
+/// As for [`parse_pairs`].
 pub fn names(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Failure> {
     last_of_each(texts.iter().map(|text| pair(flag, text)))
 }
@@ -41,13 +41,14 @@ fn pair(flag: &str, text: &str) -> Result<(String, String), Failure> {
     }
 }
 
-/// Like [`names`]; a key alone takes its value from the environment, so that it shows
-/// neither in the shell's history nor in the list of processes. No value is ever
-/// part of an error.
+/// Parses `--secret` arguments like [`parse_case_insensitive`].
+///
+/// A key without a value takes its value from the environment, which keeps the secret out of the
+/// shell history and the process list. Error messages never include a value.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where the variable is not set, or is no text.
+/// [`Failure::Usage`] if the environment variable is unset or not valid UTF-8.
 pub fn secrets(
     texts: &[String],
     variable: impl Fn(&str) -> Option<OsString>,
@@ -60,7 +61,8 @@ pub fn secrets(
         None => {
             let value = variable(text).and_then(|value| value.into_string().ok());
             let value = value.ok_or_else(|| {
-                // Else it may be the value itself.
+                // Print the argument only if it looks like a variable name, because it may be the
+                // secret itself.
                 let is_name = text.bytes().all(|it| matches!(it, b'A'..=b'Z' | b'0'..=b'9' | b'_'));
                 let is_name = is_name || text.bytes().all(|it| matches!(it, b'a'..=b'z' | b'_'));
                 let text = if is_name { text } else { "NAME" };

@@ -1,4 +1,4 @@
-//! `--job` and `--event`: which pipeline is meant.
+//! Selects a workflow from `--job` and `--event` when the user did not specify a file.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,8 +10,11 @@ use crate::find;
 use crate::played::Event;
 use crate::text::clean;
 
-/// The pipeline that has these jobs and runs on that event, where that is not the usual one, and no other has them.
-/// What is submitted is not chosen by its event alone: a CI system passes on whichever it has.
+/// Returns the only workflow that has all of `jobs` and runs on `event`, or `None` to use the
+/// default workflow.
+///
+/// `stead submit` never selects a workflow by the event alone, because a CI system passes on
+/// whichever event triggered it.
 pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<PathBuf>, Failure> {
     let (is_played, event) = (event.is_played, event.name.as_deref());
     if jobs.is_empty() && !(is_played && event.is_some()) {
@@ -24,19 +27,22 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
             && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
     });
     let mut have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
-    // A project may keep one for two forges: the first folder decides.
+    // A project may have copies of a workflow for several forges. Keep only the copy in the first
+    // directory.
     let mut folders = BTreeMap::new();
     have.retain(|it| {
         let name = (it.source.clone(), it.file.file_stem().map(ToOwned::to_owned));
         let folder = it.file.parent().map(ToOwned::to_owned);
         *folders.entry(name).or_insert_with(|| folder.clone()) == folder
     });
-    // One with errors may have them, too, and they are to be told.
+    // Use the default workflow unless it is known not to match. An invalid default workflow may
+    // contain the jobs, and its errors should be reported.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
     let are_apart = !jobs.is_empty()
         && jobs.iter().all(|key| lack.iter().any(|(_, it)| has(it, key)))
         && !lack.iter().any(|(_, it)| jobs.iter().all(|key| has(it, key)));
-    // Its errors are what somebody who is at work on it wants to hear.
+    // If no valid workflow matches, look for an invalid workflow that seems to match, so that the
+    // user sees its errors.
     let is_unknown = |key: &&String| !lack.iter().any(|(_, it)| has(it, key));
     let unknown = jobs.iter().find(is_unknown).filter(|_| have.is_empty());
     let broken = match (unknown, event) {
@@ -53,12 +59,14 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
             "the selected jobs belong to different workflows\n  \
              hint: start a separate run for each workflow",
         )),
-        // Else it would be asked which pipeline is meant, and none is; or only one would be looked through.
+        // Report an unknown job here. Otherwise the user would be asked to choose among workflows
+        // that all lack the job, or only the default workflow would be searched.
         [] if lack.len() > 1 || find::pipeline(None, None, &here).is_err() && !lack.is_empty() => {
             let Some(key) = unknown else { return Ok(None) };
             let all = lack.iter().flat_map(|(_, it)| it.jobs.iter().map(|job| &job.key));
             let hint = did_you_mean(key, &Vec::from_iter(all));
-            // The usual one lists its own.
+            // Without a spelling suggestion, fall back to the default workflow, whose error lists
+            // its jobs.
             if hint.is_none() && find::pipeline(None, None, &here).is_ok() {
                 return Ok(None);
             }
@@ -81,18 +89,20 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
     }
 }
 
-/// Of a text that may be no YAML, and be indented anyhow.
+/// Guesses whether a workflow defines the job `key`. The text may be invalid YAML with arbitrary
+/// indentation.
 fn may_have_job(text: &str, key: &str) -> bool {
     let mut keys = lines(text, false).flat_map(|line| line.split(':').rev().skip(1));
     keys.any(|it| words(it).last() == Some(key))
 }
 
-/// Likewise.
+/// Guesses whether a possibly invalid workflow runs on `event`.
 fn may_run_on(text: &str, event: &str) -> bool {
     lines(text, true).flat_map(words).any(|it| it == event)
 }
 
-/// Those of `on:`, or all others; without comments.
+/// Returns the lines of the `on:` section if `in_on_section` is true, and otherwise all other
+/// lines. Strips comments.
 fn lines(text: &str, of_on: bool) -> impl Iterator<Item = &str> {
     let (mut is_on, mut is_in_jobs) = (false, false);
     text.lines().filter_map(|line| line.split('#').next()).filter(move |line| {
@@ -111,7 +121,7 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(|it: char| !it.is_alphanumeric() && !"-_".contains(it)).filter(|it| !it.is_empty())
 }
 
-/// For a message.
+/// Joins the workflows' paths with commas, for use in a message.
 pub(crate) fn names(pipelines: &[find::Found]) -> String {
     clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.shown)).join(", ")).into_owned()
 }

@@ -25,40 +25,45 @@ use steading_proto::v1;
 use crate::exit::Failure;
 use crate::{args, find, out};
 
-/// How GitHub spells the commit before the first one.
+/// The all-zero SHA that GitHub uses when there is no previous commit.
 const SHA_NONE: &str = "0000000000000000000000000000000000000000";
 
-/// A commit, as `git log` is asked for it.
+/// The `git log` format for the commit fields in a payload.
 const COMMIT: &str = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
 const COMMIT_FIELDS: usize = 8;
 
-/// Of a push. Workflows put the whole event into a variable, of which Linux passes on 128 KiB.
+/// Limits on the commits in a push payload. Workflows often put the whole event into an environment
+/// variable, which Linux limits to 128 KiB.
 const COMMITS_MAX: usize = 100;
 const COMMITS_BYTES_MAX: usize = 32 << 10;
 
-/// A ref and the one that it stands for, then the fields of [`COMMIT`].
+/// The `git for-each-ref` format: the ref's name, its symbolic target, and the fields of
+/// [`COMMIT_FORMAT`].
 const REF: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
     %(committerdate:iso-strict)%00%(authorname)%00%(authoremail:trim)%00%(committername)%00\
     %(committeremail:trim)%00%(contents)%00";
 const REF_FIELDS: usize = 10;
 
-/// Of a pull request that is played. No forge has one of that number, so that no action writes to somebody's.
+/// The ref of a synthetic pull request. No real pull request has the number 0, so an action cannot
+/// write to one by accident.
 const PULL_REQUEST_REF: &str = "refs/pull/0/merge";
 
 const DISPATCH: &str = "workflow_dispatch";
 const CALL: &str = "workflow_call";
 
-/// Events whose payload is made up, as far as workflows look at it; the likeliest to be meant first.
+/// Events for which a useful payload can be synthesized, in order of preference for the default
+/// event.
 const MADE_UP: [&str; 7] =
     ["push", "pull_request", DISPATCH, "schedule", "release", "pull_request_target", CALL];
 
-/// Which event a run is told that it comes from.
+/// The event that the user specified for a run.
 #[derive(Clone, Debug, Default)]
 pub struct Event {
     pub name: Option<String>,
-    /// A file with a JSON object.
+    /// Path of a JSON file with the event's payload.
     pub payload: Option<PathBuf>,
-    /// Nothing has happened: `stead run` plays it. Of a submission the CI system knows what has.
+    /// True for `stead run`, which simulates the event. False for `stead submit`, which usually
+    /// passes on a real event from a CI system.
     pub is_played: bool,
 }
 
@@ -68,7 +73,8 @@ pub fn event_name(
     on: &[Trigger],
 ) -> Result<String, Failure> {
     let has = |name: &str| on.iter().any(|it| it.event == name);
-    // Such a one counts on its inputs: under a push `dry-run` would be off, whatever its default.
+    // A manually triggered workflow relies on its inputs. Under `push`, an input such as `dry-run`
+    // would be empty regardless of its default.
     let is_by_hand = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
     let default = match is_by_hand || !args.inputs.is_empty() {
         true if has(CALL) && !has(DISPATCH) => {
@@ -81,7 +87,9 @@ pub fn event_name(
             CALL
         }
         true => DISPATCH,
-        // As a push it would lack what its steps look at, and checks of that would pass.
+        // Simulate one of the workflow's own events. Under `push`, the payload would lack the
+        // fields that the steps read, and checks on those fields would pass without checking
+        // anything.
         false if event.is_played && payload.is_empty() && event.name.is_none() && !has("push") => {
             let asks =
                 |it: &Trigger| it.inputs.iter().any(|it| it.required && it.default.is_none());
@@ -97,7 +105,8 @@ pub fn event_name(
     };
     let name = event.name.as_deref().unwrap_or(default);
     if event.name.is_none() && name == "push" {
-        // As a push it would pass over the checks of a pull request, and run what deploys.
+        // Reject a payload of another event. Treating it as a push would skip pull request checks
+        // and could run deployment jobs.
         let payload: Value = serde_json::from_slice(payload).unwrap_or_default();
         let kinds = ["pull_request", "release", "merge_group", "workflow_run", "schedule"]
             .map(|it| (it, it));
@@ -122,32 +131,34 @@ pub fn event_name(
     Ok(name.to_owned())
 }
 
-/// What the source's repository is asked for.
+/// The information from the source's Git repository that is needed to synthesize a payload.
 #[derive(Debug, Default)]
 pub struct Known {
-    /// What the refs of the forge's branches begin with: `refs/remotes/origin/`, as a rule.
+    /// The ref prefix of the forge's branches, usually `refs/remotes/origin/`.
     remote: String,
     default_branch: Option<String>,
-    /// The one that is checked out, in a repository without remotes: what was fetched of another says nothing.
+    /// The checked-out branch, used as a fallback for the default branch. Set only if the
+    /// repository has no remotes, because a partial fetch does not reveal the default branch.
     branch: Option<String>,
-    /// The one that is checked out, in any repository.
+    /// The checked-out branch, if any.
     checked_out: Option<String>,
-    /// The commit that is built.
+    /// The commit that is being built, in the format of a push payload.
     head: Option<Value>,
-    /// The default branch, if that is at this commit.
+    /// The name of the default branch, if that branch points to the commit that is being built.
     at_default: Option<String>,
-    /// The branch that a pull request goes to, if that is not the default one.
+    /// The base branch of a pull request, if it is not the default branch.
     target: Option<String>,
-    /// The commit of that or the default branch, at `origin` if that is known.
+    /// The commit of the base branch. The remote's branch is preferred over the local branch.
     base: Option<String>,
-    /// The branch that is checked out, and the earlier commit of it that `origin` has.
+    /// The ref of the checked-out branch, and the older commit to which that branch points on the
+    /// remote.
     pushed: Option<(String, String)>,
-    /// Those since, the oldest first.
+    /// The unpushed commits, oldest first.
     commits: Vec<Value>,
 }
 
 impl Known {
-    /// The mail address of who wrote the commit; empty where there is none.
+    /// The email address of the commit's author, or an empty string if there is no commit.
     pub fn author(&self) -> String {
         self.head
             .as_ref()
@@ -156,12 +167,14 @@ impl Known {
             .to_owned()
     }
 
-    /// `commit`: empty for the one that is checked out. On a branch that takes one process, of
-    /// which each start pays some 2 ms.
+    /// Reads the information for `commit`, or for `HEAD` if `commit` is empty.
+    ///
+    /// If a branch is checked out, this usually needs only one `git` process. Each process adds
+    /// about 2 ms to every run.
     pub fn of(source: &Path, commit: &str, remote: &str) -> Self {
         let there = format!("refs/remotes/{remote}/");
         let [head_there, main, master] = ["HEAD", "main", "master"].map(|it| there.clone() + it);
-        // What tells the default branch, the surest first.
+        // Refs that indicate the default branch, most reliable first.
         let defaults = [&head_there, "refs/heads/main", "refs/heads/master", &main, &master];
         let head = head(source).filter(|_| commit.is_empty()).unwrap_or_default();
         let branch = head.trim_end().strip_prefix("ref: ");
@@ -178,7 +191,8 @@ impl Known {
             let name = name.strip_prefix(&there).unwrap_or(name);
             Some(name.trim_start_matches("refs/heads/").to_owned())
         });
-        // Only `git log` converts a commit that was written in another encoding.
+        // Fall back to `git log` if the commit is not valid UTF-8, because `git for-each-ref` does
+        // not convert encodings.
         let own = branch.and_then(row).filter(|_| !found.contains(char::REPLACEMENT_CHARACTER));
         let head = own.and_then(|row| commit_of(&row[2..])).or_else(|| {
             let commit = if commit.is_empty() { "HEAD" } else { commit };
@@ -221,8 +235,12 @@ impl Known {
         }
     }
 
-    /// Where the filters of a pull request leave out the default branch, it goes to the first one that they take
-    /// and name outright, and that is there. Where there is none it stays, and the answer is a note.
+    /// Chooses another base branch for a synthetic pull request if the workflow's branch filter
+    /// excludes the default branch.
+    ///
+    /// The new base is the first existing branch that the filter names literally and accepts. If
+    /// there is no such branch, the base stays unchanged and the function returns a note for the
+    /// user.
     pub fn aim(&mut self, source: &Path, name: &str, on: &[Trigger]) -> Option<String> {
         let takes = |git_ref: &str| {
             event::matches(&event::Event { name, git_ref, ..Default::default() }, on).is_ok()
@@ -233,7 +251,7 @@ impl Known {
         }
         let commit_of = |branch: &String| Some((branch.clone(), self.commit_of(source, branch)?));
         let named = on.iter().filter(|it| it.event == name).filter_map(|it| it.filter("branches"));
-        // A pattern is no ref's name.
+        // Glob patterns are skipped, because they do not resolve to a commit.
         let Some((target, commit)) = named.flatten().filter(|it| takes(it)).find_map(commit_of)
         else {
             return Some(format!(
@@ -245,7 +263,7 @@ impl Known {
         None
     }
 
-    /// It goes to this branch, whether or not that is there.
+    /// Sets the pull request's base branch, even if that branch does not exist.
     pub fn aim_at(&mut self, source: &Path, branch: &str) {
         (self.target, self.base) = (Some(branch.to_owned()), self.commit_of(source, branch));
     }
@@ -260,20 +278,24 @@ impl Known {
         self.default_branch.as_deref().or(self.branch.as_deref()).unwrap_or("main").to_owned()
     }
 
-    /// Whether a pull request of this commit would change nothing.
+    /// Whether the base branch already contains `commit`, so that a pull request would have no
+    /// changes.
     pub fn is_in_base(&self, source: &Path, commit: &str) -> bool {
         let has = |base: &String| git(source, &["merge-base", "--is-ancestor", "--", commit, base]);
         self.base.as_ref().and_then(has).is_some()
     }
 
-    /// The ref of a commit that is checked out without a branch, as CI systems do. Not the default branch's unless it is: jobs
-    /// deploy by that.
+    /// The ref to use for a detached `HEAD`, which is common in CI systems.
+    ///
+    /// The default branch is used only if it points to the same commit, because jobs often deploy
+    /// based on the ref.
     pub fn detached_ref(&self) -> String {
         format!("refs/heads/{}", self.at_default.as_deref().unwrap_or("detached"))
     }
 }
 
-/// The newest, as far as a payload has room for them.
+/// Returns the commits after `before`, oldest first. Keeps only the newest commits that fit into a
+/// payload.
 fn commits_since(source: &Path, before: &str) -> Vec<Value> {
     let (most, range) = (format!("-{COMMITS_MAX}"), format!("{before}..HEAD"));
     let ask = ["log", "-z", &most, "--no-show-signature", "--encoding=UTF-8", COMMIT, &range, "--"];
@@ -303,8 +325,9 @@ fn commit_of(fields: &[&str]) -> Option<Value> {
     }))
 }
 
-/// The ref that an event has whose payload names none, where that is not the branch that is checked out: jobs deploy by that
-/// one.
+/// Returns the ref for a synthetic pull request or release whose payload has no ref.
+///
+/// These events must not use the checked-out branch, because jobs often deploy based on the ref.
 pub fn own_ref(request: &v1::SubmitRequest, source: &Path) -> Option<String> {
     let payload = serde_json::from_slice(&request.event_payload).unwrap_or_default();
     match &*request.event_name {
@@ -319,7 +342,8 @@ fn is_merged(payload: &Value) -> bool {
     payload["action"] == "closed" && payload["pull_request"]["merged"] == true
 }
 
-/// `refs/tags/NAME` of the commit, where no branch is checked out. `commit`: as in [`Known::of`].
+/// Returns `refs/tags/NAME` if `HEAD` is detached and the commit has a tag. An empty `commit` means
+/// `HEAD`.
 pub fn tag(source: &Path, commit: &str) -> Option<String> {
     head(source).filter(|head| !head.starts_with("ref: "))?;
     tag_at(source, commit)
@@ -335,11 +359,12 @@ fn has_remotes(source: &Path) -> bool {
     git(source, &["remote"]).is_some_and(|names| !names.is_empty())
 }
 
-/// The text of the file `HEAD`.
+/// Returns the value of `HEAD` in the format of Git's `HEAD` file.
 fn head(source: &Path) -> Option<String> {
     let file = GitDirs::of(find::repository_of(source)?).own.join("HEAD");
     let text = std::fs::read_to_string(file).ok()?;
-    // What it always says where refs are kept in a reftable.
+    // In a repository that uses reftable, the file always contains this placeholder, so query Git
+    // instead.
     if text.trim_end() != "ref: refs/heads/.invalid" {
         return Some(text);
     }
@@ -347,7 +372,8 @@ fn head(source: &Path) -> Option<String> {
     branch.map(|it| format!("ref: {it}")).or_else(|| git(source, &["rev-parse", "HEAD"]))
 }
 
-/// What git says in a folder; nothing where there is none, or no repository.
+/// Runs `git` in `folder` and returns its stdout. Returns `None` if `folder` is not in a repository
+/// or the command fails.
 pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
     find::repository_of(folder)?;
     let mut command = Command::new("git");
@@ -356,11 +382,12 @@ pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The payload of an event that only the command line tells of.
+/// Synthesizes an event payload in GitHub's format from the request and the Git repository.
 pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Value {
     let default_branch = known.default_name();
     let detached = known.head.as_ref().map(|_| known.detached_ref());
-    // The ref of a pull request that was merged, or of `pull_request_target`, is that of its base.
+    // For a merged pull request and for `pull_request_target`, the run's ref is the base branch
+    // instead of the head branch.
     let is_base =
         ref_of(&request.event_name, &request.event_payload).as_ref() == Some(&request.r#ref);
     let said = request.r#ref.strip_prefix("refs/heads/").filter(|_| !is_base);
@@ -393,10 +420,12 @@ pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Val
             "pusher": { "name": request.actor },
         }),
         "workflow_dispatch" => json!({ "ref": request.r#ref, "inputs": request.inputs }),
-        // Nothing is said of whose it is, which would decide on its trust.
+        // Omit the pull request's source repository, because that field would affect the run's
+        // trust level.
         "pull_request" | "pull_request_target" => json!({ "pull_request": {
             "head": { "ref": branch.unwrap_or("main"), "sha": request.sha },
-            // Without one `git diff BASE...HEAD` would find no change, and checks of these would pass.
+            // Include the base commit. Without it, `git diff BASE...HEAD` would find no changes,
+            // and checks of the changed files would always pass.
             "base": { "ref": known.target.unwrap_or(default_branch), "sha": known.base.as_deref().unwrap_or(SHA_NONE) },
         } }),
         "release" if tag.is_some() => json!({ "release": { "tag_name": tag } }),
@@ -412,7 +441,8 @@ pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Val
     payload
 }
 
-/// What [`payload`] cannot make up, and the request's own has not, for a note.
+/// Returns a note for the user if the event needs details that neither [`payload`] nor the request
+/// provides.
 pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
     let (name, has_payload) = (&*request.event_name, !request.event_payload.is_empty());
     match name {
@@ -427,8 +457,8 @@ pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
     }
 }
 
-/// The ref that the event is about, if that is another one than what is checked out: a pull
-/// request is built as it would be merged.
+/// Returns the ref that an event's payload specifies, if any. For an open pull request this is the
+/// merge ref, as on GitHub.
 pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
     let payload: Value = serde_json::from_slice(payload).ok()?;
     match event_name {
@@ -455,8 +485,11 @@ pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
     }
 }
 
-/// Why the event would not start the pipeline, as the filters of its `on:` have it. `given`: the
-/// payload as it was given, if one was; what [`payload`] makes up keeps nothing from running.
+/// Returns the reason why the event would not trigger the workflow according to its `on:` filters,
+/// if there is such a reason.
+///
+/// `given` is the payload that the user provided, which may be empty. Values synthesized by
+/// [`payload`] never prevent a run.
 pub fn not_started(
     request: &v1::SubmitRequest,
     given: &[u8],

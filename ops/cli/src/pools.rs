@@ -1,10 +1,10 @@
-//! What `stead agents` and `stead status` say of pools.
+//! Formats autoscaled pools for `stead agents` and `stead status`.
 
 use steading_proto::v1;
 
 use crate::text::{clean, count, duration, table};
 
-/// A table, and below it why pools do not grow.
+/// Formats the pools as a table, followed by the reasons why any pool cannot grow.
 pub fn as_table(pools: &v1::Pools) -> String {
     let head = ["POOL", "KIND", "SIZE", "DESIRED", "READY", "STARTING", "DRAINING", "JOBS WAITING"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
@@ -24,7 +24,7 @@ pub fn as_table(pools: &v1::Pools) -> String {
     table(&rows) + &notes
 }
 
-/// What somebody should look at.
+/// Returns one line for each pool problem that needs an operator's attention.
 pub fn problems(pools: &v1::Pools) -> Vec<String> {
     let mut found = Vec::new();
     if !pools.problem.is_empty() {
@@ -54,7 +54,7 @@ pub fn problems(pools: &v1::Pools) -> Vec<String> {
     found
 }
 
-/// For programs.
+/// Formats one pool for `--json` output.
 pub fn as_json(pool: &v1::PoolInfo) -> serde_json::Value {
     serde_json::json!({
         "name": pool.name,

@@ -1,5 +1,11 @@
-//! How verbs that only ask reach a farm: the coordinator that is named, the `stead run`
-//! that goes on here, or the state that one left.
+//! Connects a command to the farm whose runs the user means.
+//!
+//! The target is one of:
+//!
+//! - a remote farm, selected by options, environment variables or `stead login`
+//! - a `stead run` in progress, reached through its Unix socket
+//! - the state directory of a finished `stead run`, for which a coordinator is started in this
+//!   process
 
 use std::path::{Path, PathBuf};
 
@@ -21,12 +27,13 @@ use crate::spool::Spool;
 use crate::states::{STATE, state_above, states_above};
 use crate::text::{clean, quoted_path};
 
-/// A farm that can be asked.
+/// A connection to a remote or local farm.
 #[derive(Debug)]
 pub struct Reach {
     pub coordinators: Coordinators,
     pub blobs: Blobs,
-    /// What a command for people has to say to reach it again: ` --coordinator E`.
+    /// Options that a suggested command needs to select the same farm, such as
+    /// ` --coordinator ENDPOINT`.
     pub arguments: String,
     farm: Option<Farm>,
 }
@@ -37,24 +44,27 @@ impl From<Named> for Reach {
     }
 }
 
-/// Keeps everybody from moving a part out: without the rest, the coordinator of a state is gone.
+/// Prevents callers from moving a field out of the handle, which would drop the in-process
+/// coordinator while the field is still in use.
 impl Drop for Reach {
     fn drop(&mut self) {}
 }
 
 impl Reach {
-    /// Reaches the coordinator that is named, or else the state of `stead run`.
+    /// Connects to the selected farm, or otherwise to the local state of `stead run`. If both are
+    /// possible, uses the one that received the latest run.
     ///
     /// # Errors
     ///
-    /// [`Failure`] where nothing is named and there is no state, or it cannot be used.
+    /// [`Failure`] if there is neither a farm nor a local state, or if the target is unusable.
     pub async fn new(coordinated: &Coordinated) -> Result<Self, Failure> {
         Self::find(coordinated, true).await
     }
 
-    /// `guesses`: where both could be meant.
+    /// If both a farm and a local state are possible, `allow_guess` decides between picking one and
+    /// failing.
     async fn find(coordinated: &Coordinated, guesses: bool) -> Result<Self, Failure> {
-        // A state that is named is meant, whatever farm the environment names.
+        // `--data-dir` takes precedence over a farm that is selected by environment variables.
         let named = coordinated.data_dir.is_none() || coordinated.farm.is_named();
         if let Some(farm) = named.then(|| context::find(&coordinated.farm)).transpose()?.flatten() {
             let here = std::env::current_dir().unwrap_or_default();
@@ -113,7 +123,8 @@ impl Reach {
                     && let Some(farm) =
                         context::of_login()?.filter(|farm| is_one_farm(&name, &farm.name))
                 {
-                    // Both count their runs from 1.
+                    // The farm and the local state both number their runs from 1, so a run ID can
+                    // be ambiguous.
                     let dir = quoted_path(shown);
                     if !guesses && state.join("coordinator").is_dir() {
                         let login = context::default_path().unwrap_or_default();
@@ -131,7 +142,7 @@ impl Reach {
                     ));
                     return Ok(farm.into());
                 }
-                // A login that cannot be read keeps nobody from what ran here.
+                // Ignore an unreadable login, which must not block access to local runs.
                 if let Ok(name) = std::fs::read_to_string(state.join(local::SUBMITTED_TO))
                     && let Ok(Some(farm)) = context::of_login()
                     && is_one_farm(&name, &farm.name)
@@ -148,12 +159,14 @@ impl Reach {
                         clean(&name)
                     ));
                 }
-                // A farm has runs of the same numbers, and may be meant after the next submission.
+                // Include `--data-dir` in suggested commands if a farm is configured. The farm uses
+                // the same run IDs, and becomes the default after the next `stead submit`.
                 let arguments = if context::knows_a_farm() { naming(shown) } else { String::new() };
                 (state, arguments)
             }
         };
-        // A farm may have a folder of that name, too, and its runs must go on.
+        // Also require the lock file. A real farm's directory may have a `coordinator` subdirectory
+        // too, and its runs must not be cancelled.
         if !state.join("coordinator").is_dir() || !state.join(local::LOCK).exists() {
             return Err(Failure::usage(format!(
                 "`{}` is not a state directory of `stead run`",
@@ -166,7 +179,8 @@ impl Reach {
                 return Ok(Self::remote(Coordinators::of_local_run(socket), arguments));
             }
             match Farm::start(&state, Alone::default(), None).await {
-                // Another verb reads it, or a run begins or ends.
+                // Wait for the lock. Another command is reading the state, or a run is starting or
+                // stopping.
                 Err(Failure::Farm(why))
                     if why.is::<local::InUse>() && pause.wait(local::LOCK_WAIT_MAX).await => {}
                 started => break started?,
@@ -177,21 +191,22 @@ impl Reach {
         Ok(Self { coordinators, blobs, arguments, farm: Some(farm) })
     }
 
-    /// The same for verbs that change a run: its number may be somebody else's on the farm.
+    /// Like [`Self::new`], but never guesses the target. Commands that change a run use this
+    /// function, because the same ID on the farm may belong to another user's run.
     ///
     /// # Errors
     ///
-    /// [`Failure`] also where both a farm and the state of `stead run` could be meant.
+    /// As for [`Self::new`], and if both a farm and the local state are possible.
     pub async fn surely(coordinated: &Coordinated) -> Result<Self, Failure> {
         Self::find(coordinated, false).await
     }
 
-    /// Reaches the farm that is named, for what makes no sense on a state that just happens to be
-    /// here: that of `stead run` has to be named, too.
+    /// Connects to the selected farm, for commands that do not normally apply to local runs. Uses a
+    /// local state only if `--data-dir` was passed.
     ///
     /// # Errors
     ///
-    /// [`Failure`] where nothing is named, or it cannot be used.
+    /// [`Failure`] if no farm is selected or the target is unusable.
     pub async fn farm(coordinated: &Coordinated) -> Result<Self, Failure> {
         match coordinated.data_dir {
             None => context::require(&coordinated.farm).map(Self::from),
@@ -199,13 +214,13 @@ impl Reach {
         }
     }
 
-    /// Reaches these coordinators.
+    /// Creates a handle for coordinators in other processes.
     fn remote(coordinators: Coordinators, arguments: String) -> Self {
         let blobs = coordinators.blobs();
         Self { coordinators, blobs, arguments, farm: None }
     }
 
-    /// As [`Coordinators::ask`].
+    /// See [`Coordinators::request`].
     pub async fn ask<S: Service, R: Clone, T>(
         &self,
         what: &str,
@@ -215,11 +230,11 @@ impl Reach {
         self.coordinators.ask(what, request, method).await
     }
 
-    /// The run, with all its jobs.
+    /// Fetches a run with all of its jobs.
     ///
     /// # Errors
     ///
-    /// [`Failure`] where there is none, or no coordinator answers.
+    /// [`Failure`] if the run does not exist or the farm is unreachable.
     pub async fn run(&self, id: RunId) -> Result<v1::Run, Failure> {
         let request = v1::GetRunRequest { run_id: id.counter() };
         let run = self.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::get_run);
@@ -233,7 +248,8 @@ impl Reach {
         })
     }
 
-    /// Where a farm is asked, and `stead run` has left runs here, too.
+    /// Returns a hint about `--data-dir` if this handle points to a remote farm and the working
+    /// directory also has local runs.
     fn elsewhere(&self) -> Option<String> {
         let state = state_above(&std::env::current_dir().ok()?)?;
         let is_other = self.farm.is_none() && !local::socket(&state).exists();
@@ -241,16 +257,17 @@ impl Reach {
         is_other.then(|| format!("; for local runs, pass `--data-dir {dir}`"))
     }
 
-    /// What a job left; none while it runs, and where that cannot be had any more.
+    /// Fetches a job's result. Returns `None` if the job has not finished or the result is
+    /// unavailable.
     pub async fn result(&self, run: &v1::Run, job: &v1::Job) -> Option<JobResult> {
         self.sure_result(run, job).await.ok()?
     }
 
-    /// The same where it matters whether there is none.
+    /// Like [`Self::result`], but distinguishes a missing result from a failure to read it.
     ///
     /// # Errors
     ///
-    /// [`Failure::Farm`] where the store cannot tell.
+    /// [`Failure::Farm`] if the blob store cannot be read.
     pub async fn sure_result(
         &self,
         run: &v1::Run,
@@ -259,7 +276,8 @@ impl Reach {
         let blobs = self.blobs.of(Space::from_number(run.project_number));
         let Ok(digest) = job.result_digest.parse() else { return Ok(None) };
         let got = match blobs.get(&digest).await {
-            // That coordinator ends the connection in a moment. Nothing else is waited for: there may be many jobs.
+            // Retry only this error, after which the coordinator closes the connection. Retrying
+            // other errors would be too slow for a run with many jobs.
             Err(BlobsError::Remote(status)) if Reason::TryAnotherCoordinator.explains(&status) => {
                 with_blobs(FIRST_ANSWER_MAX, || blobs.get(&digest)).await
             }
@@ -269,37 +287,40 @@ impl Reach {
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 
-    /// The folder, where it is the state of a `stead run` that has ended: there are no agents.
+    /// The state directory, if this handle has opened the state of a finished `stead run`. Such a
+    /// farm has no agent.
     pub fn left_in(&self) -> Option<&Path> {
         self.farm.as_ref().map(Farm::data_dir)
     }
 
-    /// Whether its runs are those of `stead run`, ended or not.
+    /// Whether the handle points to local runs, regardless of whether a `stead run` is in progress.
     pub fn is_local(&self) -> bool {
         self.farm.is_some() || self.coordinators.is_of_local_run()
     }
 
-    /// Asks, and then stops what was started to be asked, whatever the answer was.
+    /// Runs `operation`, and then stops the in-process coordinator, if any, even if the operation
+    /// failed.
     ///
     /// # Errors
     ///
-    /// That of the question, or else [`Failure::Farm`] where it cannot stop well.
+    /// The operation's error, or [`Failure::Farm`] if the shutdown fails.
     pub async fn ask_and_stop<T>(
         self,
         question: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        // Dropped last: only then the reader is waited for.
+        // The buffer is dropped last, so that the state directory is unlocked before waiting for a
+        // slow reader.
         let _spool = self.is_local().then(Spool::begin);
         let answer = question(&self).await;
         let stopped = self.stop().await;
         answer.and_then(|answer| stopped.map(|()| answer))
     }
 
-    /// Stops what was started to be asked.
+    /// Stops the in-process coordinator, if any.
     ///
     /// # Errors
     ///
-    /// [`Failure::Farm`] where it cannot stop well.
+    /// [`Failure::Farm`] if the shutdown fails.
     pub async fn stop(mut self) -> Result<(), Failure> {
         match self.farm.take() {
             Some(farm) => Ok(farm.stop().await?),
@@ -308,11 +329,11 @@ impl Reach {
     }
 }
 
-/// Reads `run-7` or `7`.
+/// Parses a run ID such as `run-7` or `7`.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] for any other text.
+/// [`Failure::Usage`] if the text is not a run ID.
 pub fn run_id(text: &str) -> Result<RunId, Failure> {
     text.parse().map_err(|_| {
         Failure::usage(format!(
@@ -322,11 +343,12 @@ pub fn run_id(text: &str) -> Result<RunId, Failure> {
     })
 }
 
-/// Reads `[RUN] [JOB]`, or `[RUN] [NAME]`. A single word that does not begin as a run does is the second.
+/// Parses the positional arguments `[RUN] [JOB]` or `[RUN] [NAME]`. A single argument that does not
+/// look like a run ID is moved to `job`.
 ///
 /// # Errors
 ///
-/// As [`run_id`].
+/// As for [`run_id`].
 pub fn run_before(run: Option<&str>, job: &mut Option<String>) -> Result<Option<RunId>, Failure> {
     let Some(word) = run else { return Ok(None) };
     if job.is_none() && word.trim_start_matches("run-").starts_with(char::is_alphabetic) {
@@ -336,11 +358,12 @@ pub fn run_before(run: Option<&str>, job: &mut Option<String>) -> Result<Option<
     run_id(word).map(Some)
 }
 
-/// The jobs that `named` means: one by its id, or all of a name or key, with those that it calls.
+/// Selects jobs by ID, name or key, including the jobs of any reusable workflow that they call.
+/// Selects all jobs if `named` is `None`.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where none is meant; it lists those that there are.
+/// [`Failure::Usage`] with a list of the run's jobs if no job matches.
 pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job>, Failure> {
     let Some(named) = named else { return Ok(run.jobs.iter().collect()) };
     let by_id = named.starts_with("job-").then(|| named.parse::<JobId>().ok()).flatten();
@@ -360,14 +383,17 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     Ok(found.into_iter().map(|at| &run.jobs[at]).collect())
 }
 
-/// The farm that took a run of the project after its last `stead run`, whose agent writes there too.
+/// Returns the farm that received the last `stead submit`, if that submission is newer than the
+/// last `stead run`. The modification time of the local agent's work directory marks the last
+/// `stead run`.
 fn last_submitted_to(state: &Path) -> Option<String> {
     let written = |path| std::fs::metadata(state.join(path)).and_then(|it| it.modified()).ok();
     let name = std::fs::read_to_string(state.join(local::SUBMITTED_TO)).ok();
     name.filter(|_| written(local::SUBMITTED_TO) > written("agent/work"))
 }
 
-/// Of two lists of addresses: coordinators come and go, and each login has its own first.
+/// Whether two comma-separated endpoint lists share an endpoint. Lists for the same farm can
+/// differ, because coordinators change and each login has its own order.
 fn is_one_farm(one: &str, other: &str) -> bool {
     one.split(',').any(|address| other.split(',').any(|it| it == address))
 }

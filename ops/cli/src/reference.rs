@@ -1,4 +1,5 @@
-//! All verbs and options, for shells, for `man` and for the documentation.
+//! `stead completions` and `stead man`. The tests of this module also generate the command
+//! reference in the manual.
 
 use anyhow::Context as _;
 use clap::CommandFactory as _;
@@ -8,11 +9,11 @@ use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::verbs::Cli;
 
-/// Prints what completes words in a shell.
+/// Prints the completion script for a shell.
 ///
 /// # Errors
 ///
-/// [`Failure`] where nobody reads it.
+/// [`Failure`] if stdout cannot be written.
 pub fn completions(args: &Completions) -> Result<Ended, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "stead", &mut script);
@@ -20,11 +21,11 @@ pub fn completions(args: &Completions) -> Result<Ended, Failure> {
     Ok(Ended::Success)
 }
 
-/// Writes a page for each verb.
+/// Writes one man page for each subcommand.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the folder cannot be written.
+/// [`Failure`] if the directory cannot be written.
 pub fn man(args: &Man) -> Result<Ended, Failure> {
     let dir = args.dir.join("man1");
     std::fs::create_dir_all(&dir)
@@ -56,7 +57,7 @@ This page has the same text as `stead COMMAND --help`. For exit codes and enviro
     /// Options that most commands share. The reference page describes these options only once.
     const FARM_OPTIONS: [&str; 2] = ["coordinator", "context"];
 
-    /// The page of all options. A test compares it with the one that is kept.
+    /// Generates the command reference. A test compares the result with the checked-in file.
     fn markdown() -> String {
         let mut page = INTRODUCTION.to_owned();
         let mut cli = Cli::command();
@@ -82,7 +83,8 @@ This page has the same text as `stead COMMAND --help`. For exit codes and enviro
         page
     }
 
-    /// From the comments of the fields. serde says which there are.
+    /// Writes the table of coordinator settings. The setting names come from serde's error for an
+    /// unknown field, and the descriptions come from the fields' doc comments.
     fn write_settings(page: &mut String) {
         let source = include_str!("../../../coordinator/src/config.rs");
         let defaults = serde_json::json!(Config::default());

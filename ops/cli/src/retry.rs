@@ -1,4 +1,4 @@
-//! `stead retry`: lets a run that has ended go on.
+//! `stead retry`: re-runs the unsuccessful jobs of a finished run.
 
 use crate::args;
 use crate::exit::{Ended, Failure};
@@ -7,18 +7,19 @@ use crate::reach::{Reach, run_id};
 use crate::run::{again, retry};
 use crate::summary::going;
 
-/// Asks a farm for it, and does not wait until the run has ended again: `watch` does. One of
-/// `stead run` has no agent left, and goes on in this process.
+/// Retries a run. On a farm, the command returns immediately, and `stead watch` can follow the run.
+/// A local run has no agent left, so it is retried in this process.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run, it goes on, nothing of it failed, or the farm
-/// does not answer.
+/// [`Failure`] if the run does not exist, is still in progress or has no failed jobs, or if the
+/// farm is unreachable.
 pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
     let id = args.run.as_deref().map(run_id).transpose()?;
     let reach = Reach::surely(&args.coordinated).await?;
     if reach.coordinators.is_of_local_run() {
-        // Its agent would give the jobs what that run was allowed: environments, `sudo`, the person's home.
+        // The agent of the active run would give the retried jobs that run's privileges: its
+        // environments, `sudo` and the user's home directory.
         return Err(Failure::usage(
             "cannot retry while a `stead run` is in progress here\n  \
              hint: wait for it to finish; only the latest local run can be retried, so use \
@@ -35,7 +36,7 @@ pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
     let id = reach
         .ask_and_stop(async |reach| {
             let id = crate::runs::or_newest(reach, id).await?;
-            // Names the run that is not there, where it is not.
+            // Fetch the run first, which gives a clear error if the run does not exist.
             reach.run(id).await?;
             if state.is_none() {
                 retry(&reach.coordinators, id, args.redeploy).await?;

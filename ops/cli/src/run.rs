@@ -1,4 +1,4 @@
-//! `stead run`: a pipeline on this machine.
+//! `stead run`: runs a workflow on this machine.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -31,20 +31,24 @@ use crate::summary::Summary;
 use crate::text::{clean, quoted_path};
 use crate::watch::{fetch_and_conclude, ms_since};
 
-/// How long the farm is given after a second signal. What it has started dies with it.
+/// How long the in-process farm may take to stop after a second signal. Job processes are killed
+/// when this process exits.
 const ABANDON_MAX: Duration = Duration::from_secs(1);
 
-/// The file of the state that has the number of the last run, its [`args::Host`], and its `--artifacts`. That of a version
-/// which kept the part here, and not in the submission, is not read: all of its pipeline would run.
+/// File in the state directory with the last run's number, its [`args::Host`] options and its
+/// `--artifacts` directory, for `stead retry`.
+///
+/// Older versions stored the job selection of a partial run in this file instead of the submission.
+/// Their files are not read, because a retry would run the whole workflow.
 const LAST_RUN: &str = "last-run.json";
 
 const SAY_A_TAG: &str = "  hint: pass `--ref refs/tags/NAME`, or check out a tag";
 
-/// Runs the pipeline with a whole farm inside this process.
+/// Runs the workflow on an in-process farm.
 ///
 /// # Errors
 ///
-/// [`Failure`] for a bad pipeline, a state that is in use, or a fault of the farm.
+/// [`Failure`] if the workflow is invalid, the state directory is in use, or the farm fails.
 pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
     let started = Instant::now();
     let event =
@@ -62,12 +66,12 @@ pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
     stop(farm, outcome).await
 }
 
-/// Lets the last run of the state go on, with the files and options that it had, and follows it.
-/// `arguments`: what commands say to find that state.
+/// Retries the latest local run with its original files and options, and follows the run.
+/// `arguments` are the options that select the state directory in suggested commands.
 ///
 /// # Errors
 ///
-/// [`Failure`] for another run, one of which nothing failed, or a fault of the farm.
+/// [`Failure`] if `id` is not the latest run, no job of the run failed, or the farm fails.
 pub(crate) async fn again(
     data_dir: &Path,
     id: RunId,
@@ -115,11 +119,12 @@ pub(crate) async fn again(
     stop(farm, outcome).await
 }
 
-/// Asks a farm to let a run go on that has ended, and tells what it repeats though that has succeeded.
+/// Requests a retry of a finished run. Prints a note if jobs that already succeeded may run again.
 ///
 /// # Errors
 ///
-/// [`Failure`] where it goes on, nothing of it failed, it takes `redeploy`, or the farm does not answer.
+/// [`Failure`] if the run is in progress, has no failed jobs or requires `--redeploy`, or if the
+/// farm is unreachable.
 pub(crate) async fn retry(
     coordinators: &Coordinators,
     id: RunId,
@@ -143,7 +148,10 @@ pub(crate) async fn retry(
     Ok(())
 }
 
-/// Waits for a verb that reads the state, but not for another run, which listens there. None after a signal meanwhile.
+/// Starts the in-process farm. Returns `None` if a signal arrives first.
+///
+/// If another command is reading the state directory, this function waits for the lock. If another
+/// `stead run` is in progress, it fails immediately.
 async fn start(
     data_dir: &Path,
     host: &args::Host,
@@ -171,7 +179,8 @@ fn alone(host: &args::Host) -> Alone {
     Alone { environments: host.environments.clone(), labels: labels(&host.labels), resources: None }
 }
 
-/// `expected`: a job with actions is on its way.
+/// Builds the options for the in-process agent. `expected` is true if the workflow uses third-party
+/// actions.
 fn agent(
     host: &args::Host,
     actions: &args::Actions,
@@ -193,26 +202,28 @@ fn agent(
     Ok(AgentOptions { slots, labels, images, actions, user, keeps_failed })
 }
 
-/// `outcome`: how the run ended, and whether it was abandoned.
+/// Stops the in-process farm. `outcome` contains the run's outcome and whether the run was
+/// abandoned.
 async fn stop(farm: Farm, outcome: Result<(Ended, bool), Failure>) -> Result<Ended, Failure> {
     if let Ok((_, true)) = outcome {
-        // Asked twice. Every process under a supervisor dies when its pipe closes,
-        // which the end of this one sees to.
+        // The user sent a second signal, so wait only briefly. When this process exits, each
+        // supervisor's pipe closes and the supervisor kills its job's processes.
         let _ = tokio::time::timeout(ABANDON_MAX, farm.stop()).await;
         return Ok(Ended::Interrupted);
     }
     over(outcome.map(|(ended, _)| ended), farm.stop().await)
 }
 
-/// What the run came to, and how the farm stopped.
+/// Combines the run's outcome with the result of the farm's shutdown.
 fn over(outcome: Result<Ended, Failure>, stopped: anyhow::Result<()>) -> Result<Ended, Failure> {
     match (outcome, stopped) {
-        // Nobody answered because the coordinator had ended: it knows why.
+        // The request failed because the coordinator had stopped, and the shutdown error contains
+        // the cause.
         (Err(Failure::Farm(error)), Err(cause)) => {
             Err(Failure::Farm(cause.context(format!("{error:#}"))))
         }
         (Ok(ended), Err(error)) => {
-            // What the run came to is on the disk already.
+            // Only warn, because the run's result has already been saved.
             tell_line!("warning: the run finished, but shutdown failed: {error:#}");
             Ok(ended)
         }
@@ -220,7 +231,8 @@ fn over(outcome: Result<Ended, Failure>, stopped: anyhow::Result<()>) -> Result<
     }
 }
 
-/// The run from its submission to its end, and whether it was abandoned.
+/// Submits the run and follows it until it finishes. Returns the outcome and whether the run was
+/// abandoned.
 async fn on_farm(
     farm: &mut Farm,
     args: &args::Run,
@@ -254,7 +266,8 @@ async fn on_farm(
     let why_not = not_started(&triggers);
     let for_a_tag = matches!(why_not, Some(NoMatch::NoTag(_))).then_some(SAY_A_TAG);
     if let Some((why, hint)) = why_not.as_ref().zip(for_a_tag).filter(|_| !heeds_filters) {
-        // Its steps take the branch's name for a version.
+        // Warn if a workflow for tags runs on a branch, because its steps would use the branch name
+        // as a version.
         tell_line!(
             "warning: running the workflow although this event would not trigger it: {}\n{hint}",
             clean(&why.to_string())
@@ -289,7 +302,7 @@ async fn on_farm(
         tell_line!("note: this event also triggers {others}; run one with `stead run FILE`");
     }
     let id = submission::submit(&coordinators, &request, FIRST_ANSWER_MAX).await?;
-    // Without it, `stead retry` says to run the pipeline again.
+    // Ignore write errors. Without this file, `stead retry` suggests running the workflow again.
     let last = (id.counter(), &args.host, args.artifacts.as_ref().map(|it| here.join(it)));
     let _ = std::fs::write(data_dir.join(LAST_RUN), serde_json::to_vec(&last).unwrap_or_default());
 
@@ -307,7 +320,8 @@ async fn on_farm(
     Ok((over.ended(), over.abandoned))
 }
 
-/// Follows the run, puts its artifacts where they are wanted, and says how it ended, and where failed jobs are kept.
+/// Follows the run, downloads its artifacts if requested, and prints the summary. With `--keep`,
+/// also prints how to enter the workspaces of failed jobs.
 async fn to_its_end(
     farm: &mut Farm,
     id: RunId,
@@ -351,11 +365,11 @@ fn heading(id: RunId, request: &v1::SubmitRequest, source: &Path) -> String {
     format!("{id}: {} in {}{at}{dirty}", clean(&request.file), source.display())
 }
 
-/// What commands about the run end with, given from where this one was.
+/// Returns the arguments that select this run in commands that are run from the working directory.
 fn asked(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
     let found = states_above(&here).find(|dir| dir.is_dir());
-    // A farm has runs of the same numbers.
+    // Omit `--data-dir` only if no farm is configured, because a farm uses the same run IDs.
     if given.is_none() && found.is_some_and(|found| found == data_dir) && !context::knows_a_farm() {
         return format!(" {id}");
     }

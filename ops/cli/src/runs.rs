@@ -1,4 +1,4 @@
-//! `stead runs`: the runs of a farm, the newest first.
+//! `stead runs`: lists runs, newest first.
 
 use steading_model::{Principal, RunId};
 use steading_proto::v1;
@@ -11,11 +11,11 @@ use crate::reach::Reach;
 use crate::services::Pipelines;
 use crate::text::{clean, date, duration, row, table_sparing};
 
-/// Lists the runs.
+/// Prints the runs as a table or as JSON.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm cannot be reached, or does not answer.
+/// [`Failure`] if the farm is unreachable.
 pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_else(|| {
@@ -33,7 +33,7 @@ pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
         .ask_and_stop(async |reach| {
             let runs = list(reach, &project, args.limit).await?;
             if runs.is_empty() && !["", "default"].contains(&&*project) {
-                // A name that is none is refused as by all other verbs.
+                // Report an unknown project as an error, as other commands do.
                 crate::projects::one(reach, &project).await?;
             }
             let newest = if reach.is_local() { list(reach, "", 1).await?.pop() } else { None };
@@ -42,7 +42,7 @@ pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
         .await?;
     if args.json {
         runs.iter().try_for_each(|run| {
-            // Of `stead run` only the last one can go on.
+            // Among local runs, only the latest can be retried.
             let may_go_on = newest.as_ref().is_none_or(|it| it.run_id == run.run_id);
             out::line(as_json(run, &arguments, may_go_on))
         })
@@ -54,17 +54,18 @@ pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
     }
 }
 
-/// The newest runs of a project, without their jobs; of all that may be read where it is empty.
+/// Fetches the newest runs of a project, without their jobs. An empty `project` means all projects
+/// that the caller may read.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer.
+/// [`Failure`] if the farm is unreachable.
 async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1::Run>, Failure> {
     let project = project.to_owned();
     listed(reach, v1::ListRunsRequest { project, page_size, ..Default::default() }).await
 }
 
-/// The same, as it is asked for: so many as one page has.
+/// Fetches up to `request.page_size` runs, using several requests if necessary.
 pub(crate) async fn listed(
     reach: &Reach,
     mut request: v1::ListRunsRequest,
@@ -82,11 +83,11 @@ pub(crate) async fn listed(
     }
 }
 
-/// The run that is named, or else the first that `stead runs` lists.
+/// Returns `named` if it is set, and otherwise the ID of the latest run.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is none, or the farm does not answer.
+/// [`Failure`] if there are no runs or the farm is unreachable.
 pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<RunId, Failure> {
     if let Some(id) = named {
         return Ok(id);
@@ -105,7 +106,7 @@ pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<Run
     Ok(id)
 }
 
-/// The one that `STEADING_PROJECT` names on a farm; else empty.
+/// The value of `STEADING_PROJECT`. Empty if the variable is unset or the runs are local.
 fn project_in_force(reach: &Reach) -> String {
     variable("STEADING_PROJECT").filter(|_| !reach.is_local()).unwrap_or_default()
 }
@@ -118,12 +119,12 @@ fn state(run: &v1::Run) -> &'static str {
     }
 }
 
-/// None of a run from before the farm had projects.
+/// The run's trust level. `None` for runs that predate projects.
 fn trust(run: &v1::Run) -> Option<String> {
     run.trust().to_model().map(|trust| trust.to_string())
 }
 
-/// Where a job of a forge's CI has its page.
+/// For a run that came from a bridge, the URL of the job on the forge.
 fn link(run: &v1::Run) -> Option<&str> {
     (run.principal == Principal::bridge().as_str()).then_some(&run.file)
 }
@@ -163,7 +164,8 @@ fn as_table(runs: &[v1::Run]) -> String {
             &run.title,
         ]));
     }
-    // What says the same of all runs goes first, unless that is a warning.
+    // On a narrow terminal, first drop the columns that have the same value in every row, unless
+    // that value marks untrusted runs.
     let is_dull = |head: &&str| {
         let at = rows[0].iter().position(|it| it == head).unwrap_or_default();
         rows[1..].iter().all(|row| row[at] == rows[1][at] && !row[at].starts_with("foreign"))
@@ -183,7 +185,7 @@ fn as_table(runs: &[v1::Run]) -> String {
     table_sparing(&rows, &spare)
 }
 
-/// `arguments`: see [`Reach::arguments`].
+/// Formats one run for `--json` output. `arguments` is [`FarmHandle::farm_options`].
 fn as_json(run: &v1::Run, arguments: &str, may_go_on: bool) -> String {
     let verbs = match run.conclusion() {
         v1::Conclusion::Unspecified if run.cancelling => ["watch", "cancel --force"],

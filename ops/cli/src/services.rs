@@ -1,4 +1,5 @@
-//! The services of a farm: how each is spoken to, and what its refusals mean.
+//! Configures the generated gRPC client of each service, and selects how each service's errors are
+//! reported.
 
 use steading_proto::v1;
 use steading_proto::v1::pipelines_client::PipelinesClient;
@@ -10,17 +11,19 @@ use tonic::{Code, Status};
 use crate::connect::{failure, refusal};
 use crate::exit::Failure;
 
-/// Largest message that a coordinator may send, bytes: a run with all its jobs.
+/// Maximum size of a response, in bytes. The largest response is a run with all of its jobs.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// The generated client, as everything here uses it.
+/// The client for the `Pipelines` service.
 pub type Pipelines = PipelinesClient<Channel>;
 
-/// A generated client, so that a call is named by its method alone.
+/// A generated gRPC client. With this trait, callers pass only a method, and the client's type is
+/// inferred.
 pub trait Service {
     fn over(channel: Channel) -> Self;
 
-    /// What it means to the user that the call for `what` was answered so.
+    /// Converts an error from this service into a message for the user. `what` describes the failed
+    /// operation.
     fn failure(what: &str, status: Status) -> Failure {
         failure(what, status)
     }
@@ -33,7 +36,7 @@ impl Service for Pipelines {
     }
 }
 
-/// Clients as they are generated, each with what tells its refusals.
+/// Implements [`Service`] for clients with default settings, each with the given error conversion.
 macro_rules! services {
     ($($client:ty => $failure:ident,)*) => {$(
         impl Service for $client {
@@ -75,7 +78,7 @@ impl Service for PromotionClient<Channel> {
     }
 }
 
-/// As [`failure`], for a call that an older farm does not know.
+/// Like [`rpc_failure`], but suggests an upgrade if the farm does not implement the method.
 fn refused(what: &str, status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => {
@@ -85,7 +88,7 @@ fn refused(what: &str, status: Status) -> Failure {
     }
 }
 
-/// Likewise, for a farm from before projects.
+/// Like [`rpc_failure`], but suggests an upgrade if the farm predates projects.
 fn of_projects(what: &str, status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure::Farm(anyhow::anyhow!(

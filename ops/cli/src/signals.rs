@@ -1,34 +1,40 @@
-//! INT and TERM: the first asks for an orderly end, the second for an immediate one. The
-//! end of a process that started this one as a part of its own asks for an end as well.
+//! Receives the signals that stop a command.
+//!
+//! By convention, the first SIGINT or SIGTERM starts a graceful shutdown and the second forces an
+//! exit. For a child process of `stead dev`, the parent's exit also counts as a signal.
 
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-/// Set for a part of another process: that one lives as long as this one's stdin is open.
+/// If this environment variable is set, end of file on stdin counts as a signal. A parent process
+/// keeps the child's stdin open for as long as the parent lives.
 pub const END_WITH_STDIN: &str = "STEADING_END_WITH_STDIN";
 
-/// The same signal again within this time is none: a wrapper such as `timeout` passes on what the terminal has sent to both.
+/// A repeat of the same signal within this time is ignored. Wrappers such as `timeout` forward a
+/// signal that the terminal has already sent to both processes.
 const ECHO_MAX: Duration = Duration::from_millis(250);
 
-/// Signals that ask this process to end. From its making on they end nothing by themselves.
+/// A stream of shutdown signals. Once this value has been created, the signals no longer terminate
+/// the process.
 #[derive(Debug)]
 pub struct Signals {
     interrupt: Counted,
     terminate: Counted,
-    /// Heard once: of a terminal that is closed both the shell and the kernel tell.
+    /// SIGHUP counts only once, because both the shell and the kernel send it when a terminal
+    /// closes.
     hangup: Option<Signal>,
-    /// Resolves, once, with the end of the process that this one is a part of.
+    /// Resolves once, when the parent process exits.
     parent: Option<oneshot::Receiver<()>>,
 }
 
 impl Signals {
-    /// Starts to catch INT and TERM. Must be called inside the runtime.
+    /// Installs handlers for SIGINT and SIGTERM. Must be called inside a Tokio runtime.
     ///
     /// # Errors
     ///
-    /// What the system says where it refuses a handler.
+    /// Fails if a handler cannot be installed.
     pub fn catch() -> std::io::Result<Self> {
         let parent = std::env::var_os(END_WITH_STDIN).map(|_| watch_stdin()).transpose()?;
         Ok(Self {
@@ -39,21 +45,21 @@ impl Signals {
         })
     }
 
-    /// Catches HUP as well, unless it is ignored, as under `nohup`.
+    /// Also handles SIGHUP, unless the process ignores that signal, as it does under `nohup`.
     ///
     /// # Errors
     ///
-    /// As [`Signals::catch`].
+    /// As for [`Signals::catch`].
     pub fn with_hangup(self) -> std::io::Result<Self> {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
         let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-        // HUP is the first of all signals.
+        // SIGHUP is signal 1, which is the lowest bit of the mask.
         let is_heeded = ignored.is_some_and(|mask| mask & 1 == 0);
         Ok(Self { hangup: is_heeded.then(|| signal(SignalKind::hangup())).transpose()?, ..self })
     }
 
-    /// Resolves with the next signal. Dropping the future loses none.
+    /// Waits for the next signal. This method is cancel safe.
     pub async fn next(&mut self) {
         tokio::select! {
             () = self.interrupt.next() => (),
@@ -64,7 +70,7 @@ impl Signals {
     }
 }
 
-/// One signal, with when it counted last.
+/// A signal stream and the time at which it last delivered a signal.
 #[derive(Debug)]
 struct Counted(Signal, Option<Instant>);
 
@@ -86,11 +92,12 @@ fn counts(last: &mut Option<Instant>, now: Instant) -> bool {
     counts
 }
 
-/// A thread of its own: it waits as long as the process lives.
+/// Waits for end of file on stdin. Uses a dedicated thread, because the read may block until the
+/// process exits.
 fn watch_stdin() -> std::io::Result<oneshot::Receiver<()>> {
     let (ended, parent) = oneshot::channel();
     std::thread::Builder::new().name("parent".to_owned()).spawn(move || {
-        // An error is an end as well.
+        // Treat a read error like end of file.
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         let _ = ended.send(());
     })?;
@@ -101,7 +108,7 @@ async fn parent_ended(parent: &mut Option<oneshot::Receiver<()>>) {
     let Some(receiver) = parent else {
         return std::future::pending().await;
     };
-    // An error: the thread is gone, and stdin with it.
+    // An error means that the thread has exited, which also counts as the end of stdin.
     let _ = receiver.await;
     *parent = None;
 }

@@ -19,21 +19,25 @@ use nix::libc::PIPE_BUF;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{dup2_stderr, dup2_stdout};
 
-/// What is held for the reader, bytes. Beyond that the answer waits for it.
+/// Maximum number of buffered bytes. When the buffer is full, the command blocks until the reader
+/// catches up.
 const HELD_BYTES_MAX: usize = 128 << 20;
 
-/// Stands between stdout and its pipe. When it is dropped it waits until all is read, or the reader has gone.
+/// Redirects stdout through an in-memory buffer. Dropping this value blocks until the reader has
+/// read everything or has closed the pipe.
 #[derive(Debug)]
 pub(crate) struct Spool {
     reader: File,
-    /// As after `2>&1`: both keep their order.
+    /// True if stderr goes to the same pipe as stdout, as with `2>&1`. Both streams then share the
+    /// buffer.
     has_stderr: bool,
-    /// The thread hears of the end by this pipe's: others may hold that of stdout.
+    /// The copying thread, and a pipe whose closing stops the thread. The thread cannot wait for
+    /// end of file on stdout, because other processes may have inherited that descriptor.
     thread: Option<(PipeWriter, JoinHandle<io::Result<()>>)>,
 }
 
 impl Spool {
-    /// None where stdout is no pipe, or has to do without.
+    /// Starts buffering. Returns `None` if stdout is not a pipe or the redirection fails.
     pub(crate) fn begin() -> Option<Self> {
         let open = |it: &dyn AsFd| it.as_fd().try_clone_to_owned().ok().map(File::from);
         let pipe = |it: &File| {
@@ -60,14 +64,17 @@ impl Drop for Spool {
     fn drop(&mut self) {
         if let Some((end, thread)) = self.thread.take() {
             drop(end);
-            // Nothing is lost by its error but to a reader that has gone.
+            // Ignore the thread's error, which can only lose output for a reader that has already
+            // exited.
             let _ = thread.join();
         }
         let _ = self.lead_to(&self.reader);
     }
 }
 
-/// Until `ended` does, and all is passed on; or until nobody reads, which the writer then hears from `from`.
+/// Copies `from` to `to` through the buffer, until `ended` is closed and the buffer is empty.
+///
+/// Returns early if the reader closes `to`. Dropping `from` then gives the writer a broken pipe.
 fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result<()> {
     let (mut held, mut part, mut is_over) = (VecDeque::new(), vec![0; 64 << 10], false);
     loop {
@@ -88,9 +95,9 @@ fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result
             return Ok(());
         }
         is_over |= !end.is_empty();
-        // Nothing piles up for a reader that keeps pace.
+        // Prefer writing to reading, so that the buffer stays small if the reader keeps up.
         if output.contains(PollFlags::POLLOUT) {
-            // So much fits for sure.
+            // A writable pipe accepts `PIPE_BUF` bytes without blocking.
             let (first, _) = held.as_slices();
             match to.write(&first[..first.len().min(PIPE_BUF)]) {
                 Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => (),

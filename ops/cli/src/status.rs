@@ -1,4 +1,4 @@
-//! `stead status`: whether a farm is well, and if not what to look at.
+//! `stead status`: checks a farm's health and suggests a fix for each problem.
 
 mod stuck;
 
@@ -27,19 +27,21 @@ use crate::text::{clean, count, duration};
 use crate::upgrade;
 use stuck::{LOOK_MAX, of_stuck, stuck};
 
-/// How far a clock may be off, milliseconds.
+/// Maximum tolerated clock skew between coordinators, in milliseconds.
 const CLOCK_MS_MAX: u64 = 1_000;
 
-/// How far the time in the log may be ahead, milliseconds: the last leader had another clock.
+/// How far the time in the Raft log may be ahead of the leader's clock, in milliseconds. A previous
+/// leader's clock may have been faster.
 const LOG_AHEAD_MS_MAX: u64 = 60_000;
 
-/// For how long nobody has to listen until a farm is said to be down.
+/// How long connections must be refused before the farm is reported as down.
 const DOWN_MAX: Duration = Duration::from_secs(2);
 
-/// How long is tried in all where coordinators are silent, or have no leader. Monitors wait for ten seconds.
+/// Total timeout if the coordinators do not respond or have no leader. Monitoring systems typically
+/// wait for ten seconds.
 const LEADERLESS_MAX: Duration = Duration::from_secs(8);
 
-/// Names that are told of many.
+/// Maximum number of agents or projects that are listed for one kind of problem.
 const NAMES_MAX: usize = 5;
 
 #[derive(Args, Debug)]
@@ -51,11 +53,12 @@ pub struct Status {
     pub json: bool,
 }
 
-/// Says how the farm is. It ends like a failure of the farm where something is wrong, for monitors.
+/// Prints the farm's status. If there are problems, exits with the code for a farm failure so that
+/// monitoring systems can alert.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer.
+/// [`Failure`] if the farm is unreachable.
 pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     if args.coordinated.data_dir.is_some() && !args.coordinated.farm.is_named() {
         let hint = "for local runs, use `stead runs` or `stead doctor`";
@@ -68,10 +71,12 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     let (group, agents, pools, stuck, bridges, others, warnings) = reach
         .ask_and_stop(async |reach| {
             let group = group(reach).await?;
-            // A monitor is to outlast the one coordinator that there was at its login.
+            // Update the context file, so that a monitor keeps working after its original
+            // coordinator is replaced.
             reach.coordinators.note_members(&group.members);
             let (agents, pools) = fleet::all(&reach.coordinators).await?;
-            // Runs are read from the object store. What is known of the farm is told without them, too.
+            // Reading runs requires the object store. Report the rest of the status even if the
+            // runs are unavailable.
             let look = tokio::time::timeout(LOOK_MAX, stuck(reach));
             let stuck = look.await.ok().and_then(Result::ok).unwrap_or_else(|| {
                 tell_line!("warning: cannot read the runs, so stuck jobs are not reported");
@@ -79,7 +84,7 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
             });
             let mut others = crate::events::problems(reach).await;
             match tokio::time::timeout(LOOK_MAX, crate::promotion::problems(reach)).await {
-                // An older farm has none.
+                // Ignore errors, because an older farm does not support rollouts.
                 Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
                 Err(_) => tell_line!(
                     "warning: timed out reading the environments, so stuck rollouts are not \
@@ -132,7 +137,8 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     Ok(if problems.is_empty() { Ended::Success } else { Ended::FarmFailed })
 }
 
-/// Whether the farm is there is the very question: that it is not is said sooner than by other verbs, which outlast a restart.
+/// Fetches the cluster status. Uses shorter timeouts than other commands, because this command
+/// should report an outage instead of waiting for a restart.
 async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     let (request, until) = (v1::GetClusterStatusRequest {}, Instant::now() + LEADERLESS_MAX);
     let failed = |status| Err(failure("get the cluster status", status));
@@ -145,7 +151,7 @@ async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     }
 }
 
-/// Whether somebody expects it to be there.
+/// Whether the agent is expected to be connected.
 fn is_meant(agent: &v1::AgentInfo) -> bool {
     !matches!(agent.state(), State::Gone | State::Removed | State::Leaving)
 }
@@ -154,7 +160,8 @@ fn members(group: &v1::ClusterStatus) -> usize {
     group.members.iter().filter(|member| takes_part(member)).count()
 }
 
-/// Those in use, and all. An agent that gets no work has no free ones.
+/// Returns the numbers of used and total slots. An agent that accepts no new jobs contributes only
+/// its used slots.
 fn slots(agents: &[&v1::AgentInfo]) -> (u32, u32) {
     let connected = agents.iter().filter(|agent| agent.connected);
     let is_open = |it: &v1::AgentInfo| it.state() == State::Ready && it.declines.is_empty();
@@ -191,7 +198,7 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
     )
 }
 
-/// What is wrong, the worst first, each with what to do.
+/// Lists the farm's problems, most severe first, each with a suggested fix.
 fn problems(
     group: &v1::ClusterStatus,
     agents: &[&v1::AgentInfo],
@@ -233,7 +240,8 @@ fn problems(
     if all > 2 && there == all / 2 + 1 {
         found.push("the farm will lose quorum if one more coordinator fails".to_owned());
     }
-    // Who starts a second one expects it to go on without the first.
+    // Warn about two coordinators, because an operator who adds a second one expects fault
+    // tolerance.
     if members().filter(|member| !member.removed).count() == 2 {
         found.push(
             "a cluster of two coordinators cannot tolerate a failure; run `stead cluster add` to \
@@ -294,7 +302,8 @@ fn problems(
             };
             found.push(format!("{who} {what}; see ops/runbooks/full-disk.md"));
         }
-        // Where the leader cannot use it either, that is said above.
+        // If the leader cannot use the object store either, the problem has already been reported
+        // above.
         if !member.object_store_error.is_empty() && group.object_store_error.is_empty() {
             let why = clean(&member.object_store_error);
             found.push(format!(
@@ -330,7 +339,7 @@ fn problems(
             ));
         }
     }
-    // Pools may well be empty, and their agents come and go by themselves.
+    // Autoscaled pools may be empty, and their agents are expected to come and go.
     let is_of_pool = |agent: &v1::AgentInfo| {
         pools.is_some_and(|pools| pools.pools.iter().any(|pool| pool.name == agent.pool))
     };
@@ -374,7 +383,7 @@ fn problems(
              agent remove NAME`; its name cannot be reused; see ops/runbooks/agent.md"
         ));
     }
-    // One that is cordoned for it is seen to.
+    // Skip agents that were cordoned for losing jobs, because an operator is already handling them.
     let working = agents
         .iter()
         .filter(|it| it.connected && (it.state() == State::Ready || !it.declines.is_empty()));
@@ -383,7 +392,7 @@ fn problems(
     found
 }
 
-/// What is wrong with the backups, if anything.
+/// Describes the problem if the last backup failed or a backup is overdue.
 fn of_backups(backup: &v1::BackupStatus) -> Option<String> {
     let what = match (backup.overdue, backup.error.is_empty()) {
         (false, true) => return None,

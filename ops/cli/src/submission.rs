@@ -1,4 +1,5 @@
-//! From the command line to a submission: the pipeline, the event, the tree.
+//! Builds the request that `stead run` and `stead submit` send: reads the workflow, determines the
+//! event and snapshots the source tree.
 
 mod remote;
 
@@ -34,43 +35,44 @@ use crate::text::{clean, count, full_ref};
 pub(crate) use remote::{name_of, url_of};
 use remote::{remote, repository};
 
-/// Warnings that are shown before a run begins: it is not what somebody asked for.
+/// Maximum number of warnings shown before a run. `stead lint` shows all warnings.
 const WARNINGS_MAX: usize = 3;
 
-/// The ref of a tree that has none.
+/// The ref for a source tree that is not a Git checkout.
 const REF_DEFAULT: &str = "refs/heads/main";
 
-/// A submission that lacks only its source tree.
+/// A submission that is complete except for the snapshot of its source tree.
 #[derive(Debug)]
 pub struct Prepared {
     pub found: Found,
-    /// What is to be taken of the source's repository.
+    /// The Git history to include in the snapshot.
     history: History,
-    /// Some step is an action that is not built in.
+    /// Whether any step uses an action that is not built in.
     pub uses_actions: bool,
-    /// Events that start the pipeline.
+    /// The events that trigger the workflow.
     pub triggers: Vec<Trigger>,
     request: v1::SubmitRequest,
-    /// As [`Event::is_played`].
+    /// See [`Event::is_simulated`].
     is_played: bool,
-    /// What the event tells of the source's repository, which is asked for meanwhile.
+    /// A background thread that reads the Git information for the event payload.
     known: JoinHandle<Known>,
-    /// Likewise what is in the source.
+    /// A background thread that lists the source files.
     files: Option<JoinHandle<Result<Files, SourceError>>>,
 }
 
-/// Reads and checks everything that can be checked without a farm. The pipeline's
-/// warnings and errors are printed. `sources`: where workflows of other repositories are.
+/// Reads the workflow and options, and performs all checks that need no farm. Prints the workflow's
+/// warnings and errors. `sources` are used to fetch reusable workflows from other repositories.
 ///
 /// # Errors
 ///
-/// [`Failure::Pipeline`] for a bad pipeline, [`Failure::Usage`] for anything else.
+/// [`Failure::Pipeline`] if the workflow is invalid, and [`Failure::Usage`] for any other problem.
 pub fn prepare(
     args: &args::Submission,
     event: &Event,
     sources: &[ActionSource],
 ) -> Result<Prepared, Failure> {
-    // First: in `--secret NAME VALUE` the value is taken for the pipeline's file.
+    // Parse the secrets first. With `--secret NAME VALUE`, a later error would print the value as
+    // the name of a missing workflow file.
     let secrets = pairs::secrets(&args.secrets, |name| std::env::var_os(name))?;
     let here = std::env::current_dir()?;
     let file = match &args.pipeline {
@@ -91,14 +93,16 @@ pub fn prepare(
         let called = find::called(&found, calling, &fetch)?;
         Ok::<_, Failure>((parse_with(&found.name, &pipeline, overlay.as_deref(), &called), called))
     };
-    // Most call no other, and are read once.
+    // First parse without collecting reusable workflows. Most workflows call none, and are then
+    // parsed only once.
     let (mut parsed, called) = match parse(b"")? {
         (Err(_), _) => parse(&pipeline)?,
         alone => alone,
     };
     find::warn_of_sections(parsed.as_mut().ok(), &found.source, overlay.as_deref());
     let remote = remote(&found.source);
-    // Others would read it with every run; `stead lint` tells all.
+    // Show the GitHub compatibility warning only for repositories on GitHub, because other users
+    // would see it on every run. `stead lint` always shows the warning.
     if let Ok(parsed) = &mut parsed
         && !remote.as_ref().is_some_and(|it| it.to_ascii_lowercase().contains("github"))
     {
@@ -172,7 +176,8 @@ pub fn prepare(
     })
 }
 
-/// On a thread of its own: this one may belong to a runtime.
+/// Fetches a reusable workflow from another repository. Uses a separate thread, because the current
+/// thread may already belong to a Tokio runtime.
 fn fetch(sources: &[ActionSource], name: &str, commits: &Commits) -> Result<String, String> {
     let fetch = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -183,8 +188,10 @@ fn fetch(sources: &[ActionSource], name: &str, commits: &Commits) -> Result<Stri
     fetched.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Takes the ref from the event or a tag that is checked out, where none was said. Nobody vouches
-/// for such a one, unless it is a pull request's, which is never trusted.
+/// If no ref was given, takes the ref from the event payload or from a checked-out tag.
+///
+/// Such a ref does not count as verified. The exception is a pull request's ref, which is never a
+/// trusted ref.
 fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
     request.ref_is_known = !request.r#ref.is_empty();
     if request.r#ref.is_empty() {
@@ -194,7 +201,8 @@ fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
     }
 }
 
-/// As on GitHub, `env` does not replace what the runner says of the run.
+/// Prints a note for each `--env` value that tries to override a runner variable. As on GitHub,
+/// such values have no effect.
 fn tell_of_variables(request: &v1::SubmitRequest) {
     for (name, instead) in [
         ("GITHUB_REF", "`--ref`"),
@@ -211,9 +219,12 @@ fn tell_of_variables(request: &v1::SubmitRequest) {
     }
 }
 
-/// A short name stays a branch's: whoever may name a branch must not get the trust of a tag.
+/// Prints a note if `--ref` looks like a remote branch or a tag.
+///
+/// A short name always means a branch. Otherwise a user who can create a branch could obtain the
+/// trust level of a tag.
 fn tell_of_doubts(said: &str, source: &Path) {
-    // As Jenkins has it in GIT_BRANCH.
+    // Jenkins uses this form in `GIT_BRANCH`.
     if let Some(branch) = said.strip_prefix("origin/") {
         out::tell(format!(
             "note: treating `{said}` as a literal branch name; for the remote's branch, pass \
@@ -230,7 +241,8 @@ fn tell_of_doubts(said: &str, source: &Path) {
 }
 
 impl Prepared {
-    /// On a CI system's machine the user is nobody.
+    /// Uses the CI system's actor as the run's actor, because the local user name is meaningless on
+    /// a CI machine.
     pub fn take_actor_of_ci(&mut self) {
         if let Some(actor) =
             ["GITHUB_ACTOR", "GITLAB_USER_LOGIN"].into_iter().find_map(crate::guest::variable)
@@ -239,17 +251,17 @@ impl Prepared {
         }
     }
 
-    /// That of the event, as it was given; empty where none was.
+    /// The event payload that the user provided, or an empty vector.
     pub fn payload(&self) -> Vec<u8> {
         self.request.event_payload.to_vec()
     }
 
-    /// Takes the source into a store, with a file in `dir` for what it remembers. Once; it reads the
-    /// disk.
+    /// Snapshots the source tree into `store`, and caches file metadata in `dir` to speed up the
+    /// next snapshot. May be called only once.
     ///
     /// # Errors
     ///
-    /// As [`not_taken`] has it.
+    /// See [`snapshot_failure`].
     pub async fn take(&mut self, store: Store, dir: &Path) -> Result<Source, Failure> {
         let files = self.files.take().expect("a source is taken once");
         let (history, memo) = (self.history.clone(), dir.join("source-memo"));
@@ -260,7 +272,8 @@ impl Prepared {
         taken.await.map_err(anyhow::Error::from)?.map_err(|it| not_taken(&self.found.source, it))
     }
 
-    /// The request with the tree that was taken.
+    /// Completes the request with the source snapshot, and fills in the ref, the commit and the
+    /// event payload.
     pub fn with_source(self, source: &Source) -> v1::SubmitRequest {
         let mut request = self.request;
         request.source_digest = source.root.to_string();
@@ -302,7 +315,7 @@ impl Prepared {
     }
 }
 
-/// Gives the request a payload, or what its own lacks.
+/// Synthesizes the event payload, or adds the missing fields to the payload that the user provided.
 fn make_up_event(request: &mut v1::SubmitRequest, mut known: Known, source: &Path, on: &[Trigger]) {
     let mut given: Value = serde_json::from_slice(&request.event_payload).unwrap_or(json!({}));
     let base = &given["pull_request"]["base"];
@@ -327,8 +340,8 @@ fn make_up_event(request: &mut v1::SubmitRequest, mut known: Known, source: &Pat
     }
 }
 
-/// Why a source could not be taken. What is in it is its owner's to change, the disk's failure is
-/// not.
+/// Classifies a snapshot error. A problem with the source files is a usage error, and a disk
+/// failure is a farm failure.
 fn not_taken(dir: &Path, error: SourceError) -> Failure {
     let cause = match &error {
         SourceError::Tree(TreeError::Io(error)) => Some(&error.source),
@@ -353,11 +366,12 @@ fn not_taken(dir: &Path, error: SourceError) -> Failure {
     if theirs { Failure::Usage(error) } else { Failure::Farm(error) }
 }
 
-/// Submits until the coordinator has taken it down, always under the same request id.
+/// Submits the request, and retries until the farm has recorded it. Retries reuse the request ID,
+/// so they cannot create a second run.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the coordinator refuses, or stays away for longer than `bound`.
+/// [`Failure`] if the farm rejects the request or stays unreachable for longer than `timeout`.
 pub(crate) async fn submit(
     coordinators: &Coordinators,
     request: &v1::SubmitRequest,
@@ -378,7 +392,8 @@ pub(crate) async fn submit(
     }
 }
 
-/// Diagnostics that the coordinator sent, one per line.
+/// Prints the diagnostics with which the coordinator rejected a workflow. `message` has one
+/// diagnostic per line.
 fn refused(message: &str) -> Failure {
     for line in message.lines() {
         let level = if line.starts_with(' ') { "" } else { "error: " };
@@ -399,7 +414,7 @@ fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {
             limits::EVENT_BYTES_MAX
         )));
     }
-    // As PowerShell writes it.
+    // Strip the byte order mark that PowerShell writes.
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
     json_object(&format!("the event payload `{shown}`"), bytes).map(|_| bytes.to_vec())
 }

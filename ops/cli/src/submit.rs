@@ -1,5 +1,4 @@
-//! `stead submit`: a pipeline for a farm. With `--wait` this is the line that a CI
-//! server calls.
+//! `stead submit`: submits a workflow to a farm. Other CI systems call this command with `--wait`.
 
 mod forks;
 
@@ -33,10 +32,11 @@ use crate::submission::{self, Prepared};
 use crate::text::clean;
 use crate::watch::fetch_and_conclude;
 
-/// How long whoever is told to end waits for an answer that may have a run in it.
+/// After an interrupt, how long to wait for the response to a pending submission, so that the new
+/// run can be cancelled.
 const LEAVE_MAX: Duration = Duration::from_secs(10);
 
-/// How long a farm may take without a word about it.
+/// A progress message is printed if an operation takes longer than this.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
 const UNANSWERED: &str = "still waiting for the farm: it may have no leader, or its object store \
@@ -45,15 +45,15 @@ const UNREAD: &str = "still reading the source directory";
 const UNSENT: &str = "still uploading the source; if it is small, the farm is busy with other \
     transfers or its object store is unavailable; check `stead status`";
 
-/// What the client keeps of trees that it has taken, bytes: so that the next submission
-/// of the same tree reads only what changed.
+/// Size limit of the local snapshot cache, in bytes. The cache lets the next submission read only
+/// the files that changed.
 const STORE_BYTES_MAX: u64 = 10 << 30;
 
-/// Submits the pipeline and, with `--wait`, follows the run to its end.
+/// Submits the workflow. With `--wait`, follows the run until it finishes.
 ///
 /// # Errors
 ///
-/// [`Failure`] for a bad pipeline, or a farm that refuses or stays away.
+/// [`Failure`] if the workflow is invalid, or if the farm is unreachable or rejects the request.
 pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
     let started = Instant::now();
     let farm = context::require(&args.farm)?;
@@ -76,7 +76,8 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
         tree = upload(&mut prepared, coordinators, &args) => prepared.with_source(&tree?),
         () = signals.next() => return Ok(Ended::Interrupted),
     };
-    // Any branch may be tried; under another event, or without its tag, steps lack what they look at.
+    // Submitting from any branch is normal. Warn only about a wrong event or a missing tag, because
+    // steps would then lack data that they read.
     if let Some(why) = played::not_started(&request, &given, &triggers, None)
         && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
@@ -95,7 +96,8 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
     let submitted =
         told(coordinators, UNANSWERED, submission::submit(coordinators, &request, AWAY_MAX));
     tokio::pin!(submitted);
-    // To leave at once would leave a run that nobody knows of.
+    // After a signal, wait for the response and cancel the run. Exiting immediately could leave a
+    // run that the user does not know about.
     let id = tokio::select! {
         id = &mut submitted => id?,
         () = signals.next() => {
@@ -116,7 +118,8 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
             return Ok(Ended::Interrupted);
         }
     };
-    // Without it, verbs that name no farm ask the state of `stead run`.
+    // Record the farm, so that later commands without farm options use this farm instead of the
+    // local runs.
     let _ = std::fs::write(note, &farm.name);
     let json = args.submission.json;
     if !args.wait {
@@ -130,7 +133,7 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
     let mut screen = Screen::plain(if json { Stream::Stderr } else { Stream::Stdout });
     screen.line(format!("{id} on {}", farm.name));
     let options = Options {
-        // A CI server's own log is where people look.
+        // Stream the full logs, because users read them in the calling CI system.
         verbose: true,
         cancel_on_signal: true,
         json: args.submission.json,
@@ -145,7 +148,8 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
     Ok(over.ended())
 }
 
-/// Says after a while what takes so long. Of a farm that cannot be reached, or has given a reason, that has been said.
+/// Awaits `work`, and prints `what` if the work is slow. Prints nothing if the client has never
+/// connected or has already reported an outage.
 async fn told<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     match tokio::time::timeout(SILENT_MAX, &mut work).await {
@@ -158,7 +162,7 @@ async fn told<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>)
     }
 }
 
-/// Takes the tree and brings to the farm what it lacks of it.
+/// Snapshots the source tree and uploads the blobs that the farm does not have yet.
 async fn upload(
     prepared: &mut Prepared,
     coordinators: &Coordinators,
@@ -169,7 +173,8 @@ async fn upload(
     let opened = crate::projects::open(coordinators, &args.submission.project, Some(wanted));
     let space = told(coordinators, UNANSWERED, opened).await?;
     let dir = &prepared.found.source;
-    // Below it, for git is told to ignore the state, and the folder may hold other things.
+    // Use a subdirectory of `--cache-dir`, because the state directory gets a `.gitignore` and
+    // `--cache-dir` may contain other files.
     let named = args.cache_dir.as_ref().map(|dir| dir.join(STATE));
     if let Some(named) = &named {
         let made = crate::local::make_state(named);
@@ -179,7 +184,8 @@ async fn upload(
     let place = Place::new(&named.unwrap_or_else(|| dir.join(STATE)))?;
     let store = place.store().map_err(anyhow::Error::from)?;
     let taken = told(coordinators, UNREAD, prepared.take(store.clone(), place.path())).await?;
-    // What is kept here is this person's, whichever farm or project it goes to.
+    // The local store has no namespaces. It belongs to this user and is shared by all farms and
+    // projects.
     let remote = coordinators.uploads(space.to_string()).resuming();
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {
@@ -196,8 +202,8 @@ async fn upload(
     Ok(taken)
 }
 
-/// Where the client keeps what it took: in the state for the first process, and in
-/// a folder of its own for one that comes while that is busy, or may not write there.
+/// The directory of the local snapshot cache. This is normally inside the state directory. If that
+/// directory is locked or read-only, a temporary directory is used instead.
 #[derive(Debug)]
 enum Place {
     Kept { path: std::path::PathBuf, _lock: Flock<std::fs::File> },
@@ -224,8 +230,8 @@ impl Place {
             .map_err(|(_, errno): (_, Errno)| std::io::Error::from(errno))
     }
 
-    /// All that is taken stays until it was brought to the farm: on a disk that is too small for
-    /// it, nothing can be taken.
+    /// Opens the blob store with eviction disabled, because every blob of the snapshot must stay
+    /// available until it is uploaded. The snapshot fails if the disk is too small.
     fn store(&self) -> Result<Store, StoreError> {
         let options = StoreOptions { bytes_max: STORE_BYTES_MAX, durable: false };
         Ok(Store::open(&self.path().join("cas"), options)?.keeping())

@@ -1,4 +1,4 @@
-//! `stead summary`: what the steps of a run wrote for people, as Markdown.
+//! `stead summary`: prints the Markdown that a run's steps wrote to `$GITHUB_STEP_SUMMARY`.
 
 use serde_json::json;
 
@@ -8,12 +8,13 @@ use crate::out;
 use crate::reach::{Reach, jobs, run_before};
 use crate::text::{clean, clean_lines, count};
 
-/// Prints the summaries of the jobs that have ended, in the run's order, each under its job's name
-/// where more than one is printed.
+/// Prints the summaries of the finished jobs in job order. If there are several summaries, each
+/// gets its job's name as a heading.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run or job, the farm does not answer, or has lost a result.
+/// [`Failure`] if the run or job does not exist, the farm is unreachable, or a job's result is no
+/// longer stored.
 pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
@@ -56,7 +57,7 @@ pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
         .await
 }
 
-/// By job.
+/// Joins (job name, summary) pairs into one Markdown document.
 fn document(summaries: &[(String, String)]) -> String {
     let part = |(job, summary): &(String, String)| {
         let text = clean_lines(summary);

@@ -1,4 +1,4 @@
-//! How a run ended, in one object and in a line or two.
+//! The summary at the end of a run, as text and as the JSON object that `--json` prints.
 
 use std::collections::BTreeMap;
 
@@ -10,75 +10,78 @@ use steading_proto::v1;
 
 use crate::text::{clean, duration};
 
-/// What every terminal shows in one line.
+/// Maximum length of the summary's first line, which is split if it is longer.
 const LINE_CHARS_MAX: usize = 80;
 
-/// Most jobs that are named as failed.
+/// Maximum number of failed jobs that the text lists.
 const NAMES_MAX: usize = 5;
 
-/// Most annotations of a run that a program is told; `stead logs` has all.
+/// Maximum number of annotations in the JSON output. `stead logs` shows all annotations.
 const ANNOTATIONS_MAX: usize = 1_000;
 
-/// The result of a run that has not ended.
+/// The `result` of a run that has not finished.
 const UNKNOWN: &str = "unknown";
 
-/// The one JSON object that `--json` prints. Its shape is stable.
+/// The JSON object that `--json` prints for a run. Its format is stable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Summary {
-    /// None where the pipeline does not start.
+    /// The run's ID, or `None` if the event did not trigger the workflow.
     pub run: Option<String>,
-    /// success, failure or cancelled; skipped where the pipeline does not start; unknown where it was left before its end.
+    /// `success`, `failure` or `cancelled` for a finished run, `skipped` if the workflow was not
+    /// triggered, and `unknown` if the command stopped following before the run finished.
     pub result: &'static str,
-    /// What was asked for of the pipeline, as `--job test`; none where all of it was.
+    /// The selection of a partial run, such as `--job test`. `None` for a full run.
     pub part: Option<String>,
-    /// Why somebody, or another run, asked for its end.
+    /// The reason why a user or another run cancelled this run.
     pub cancel_reason: Option<String>,
-    /// From the command's start, milliseconds.
+    /// Elapsed time since the command started, in milliseconds.
     pub wall_ms: u64,
     pub jobs: Jobs,
     pub steps: Steps,
     pub cacheable: Cacheable,
-    /// The jobs that failed, in the order of their ids.
+    /// The failed jobs, ordered by ID.
     pub failures: Vec<Failed>,
-    /// What steps and the farm remarked, in the order in which jobs ended.
+    /// Annotations from steps and from the farm, in the order in which their jobs finished.
     pub annotations: Vec<Remark>,
-    /// Jobs whose results cannot be read: their steps and annotations are lacking.
+    /// IDs of the jobs whose results could not be read. The summary omits their steps and
+    /// annotations.
     pub unread: Vec<String>,
-    /// Names of what the run left; none where the farm did not say.
+    /// The names of the run's artifacts, or `None` if they could not be listed.
     pub artifacts: Option<Vec<String>>,
-    /// By job, what its `environment.url` came to.
+    /// The evaluated `environment.url` of each job, by job ID.
     pub urls: BTreeMap<String, String>,
-    /// Commands that somebody may want now.
+    /// Suggested follow-up commands.
     pub next: Vec<String>,
 }
 
-/// A job that failed.
+/// A failed job in the JSON summary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Failed {
     pub job: String,
     pub name: String,
-    /// Whose fault it was, as `user`, `timeout` or `agent_lost`.
+    /// The failure class, such as `user`, `timeout` or `agent_lost`.
     pub class: String,
     pub message: String,
-    /// By `continue-on-error`.
+    /// True if `continue-on-error` allows the failure.
     pub allowed: bool,
-    /// Those that failed, where its result could be read.
+    /// The failed steps. Empty if the job's result could not be read.
     pub steps: Vec<FailedStep>,
-    /// An agent has had it, so that it may have a log.
+    /// True if the job was assigned to an agent and may therefore have a log.
     #[serde(skip)]
     has_begun: bool,
 }
 
-/// A step that failed.
+/// A failed step in the JSON summary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FailedStep {
-    /// As `stead logs --step` takes it; none for what is no step of the pipeline, as the start of containers.
+    /// The step's number for `stead logs --step`. `None` for an implicit step, such as starting
+    /// containers.
     pub step: Option<u32>,
     pub name: String,
     pub message: String,
 }
 
-/// An annotation of a job.
+/// An annotation in the JSON summary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Remark {
     pub job: String,
@@ -90,16 +93,17 @@ pub struct Remark {
     pub column: Option<u32>,
 }
 
-/// What a run left beyond its rows.
+/// Details of a run that are not part of its job rows, collected from job results and the artifact
+/// list.
 #[derive(Clone, Debug, Default)]
 pub struct Left {
-    /// Names of its artifacts, where the farm was asked, and said them.
+    /// The names of the run's artifacts, or `None` if they have not been listed.
     pub artifacts: Option<Vec<String>>,
-    /// They are where they were wanted.
+    /// True if the artifacts have been downloaded to the `--artifacts` directory.
     pub is_fetched: bool,
-    /// Whether a job wrote one for people.
+    /// True if any job wrote to `$GITHUB_STEP_SUMMARY`.
     pub has_summary: bool,
-    /// As in [`Summary`].
+    /// IDs of the jobs whose results could not be read.
     pub unread: Vec<String>,
     steps: BTreeMap<String, Vec<FailedStep>>,
     annotations: Vec<Remark>,
@@ -107,7 +111,7 @@ pub struct Left {
 }
 
 impl Left {
-    /// Takes note of how a job ended.
+    /// Records the annotations, failed steps and environment URL of a finished job.
     pub fn add(&mut self, job: u64, result: &JobResult) {
         let job = JobId::from_counter(job).to_string();
         self.has_summary |= !result.summary.is_empty();
@@ -129,7 +133,7 @@ impl Left {
     }
 }
 
-/// Jobs by how they ended.
+/// Job counts by conclusion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Jobs {
     pub total: u64,
@@ -137,21 +141,21 @@ pub struct Jobs {
     pub failed: u64,
     pub cancelled: u64,
     pub skipped: u64,
-    /// They had not ended when the run was left.
+    /// Jobs that had not finished when the command stopped following the run.
     pub unfinished: u64,
 }
 
-/// Steps over all jobs.
+/// Step counts across all jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Steps {
-    /// Every step that ran.
+    /// Steps that were executed, whether or not they are cacheable.
     pub executed: u64,
     /// Steps whose result came from the cache.
     pub cached: u64,
     pub skipped: u64,
 }
 
-/// Steps that declare a cache.
+/// Counts of the steps that declare a cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Cacheable {
     pub hit: u64,
@@ -159,20 +163,20 @@ pub struct Cacheable {
 }
 
 impl Left {
-    /// How many artifacts are still to be got, if any.
+    /// The number of artifacts that have not been downloaded, or `None` if there are none.
     pub fn unfetched(&self) -> Option<u64> {
         let all = self.artifacts.as_ref().filter(|all| !all.is_empty() && !self.is_fetched);
         all.map(|all| all.len() as u64)
     }
 }
 
-/// The command for them. `asked`: see [`Summary::with`].
+/// The command that downloads the run's artifacts. For `run_args`, see [`Summary::with_details`].
 pub fn get_artifacts(asked: &str) -> String {
     format!("stead artifacts get{asked} --dir artifacts")
 }
 
 impl Summary {
-    /// Adds up the jobs of a run.
+    /// Summarizes a run from its jobs.
     pub fn new<'a>(run: &v1::Run, jobs: impl Iterator<Item = &'a v1::Job>, wall_ms: u64) -> Self {
         let mut summary = Self {
             run: (run.run_id > 0).then(|| RunId::from_counter(run.run_id).to_string()),
@@ -211,7 +215,8 @@ impl Summary {
         summary
     }
 
-    /// The same with what the run left. `asked`: what commands about it end with, as ` run-7`.
+    /// Adds the run's details and the suggested commands. `run_args` are the arguments that select
+    /// the run in those commands, such as ` run-7`.
     pub fn with(mut self, left: Left, asked: &str) -> Self {
         let has_unfetched = left.unfetched().is_some();
         let Left { artifacts, is_fetched: _, has_summary, unread, mut steps, annotations, urls } =
@@ -234,20 +239,20 @@ impl Summary {
         Self { next, artifacts, annotations, unread, urls, ..self }
     }
 
-    /// Where the run may go on, the commands that are left.
+    /// The commands that watch and cancel the run. Empty if the run has finished.
     pub fn going_on(&self, asked: &str) -> Vec<String> {
         let force = if self.cancel_reason.is_some() { " --force" } else { "" };
         let all = [format!("stead watch{asked}"), format!("stead cancel{asked}{force}")];
         all.into_iter().filter(|_| self.result == UNKNOWN).collect()
     }
 
-    /// The object, on one line.
+    /// Serializes the summary as one line of JSON.
     pub fn json(&self) -> String {
         serde_json::to_string(self).expect("numbers and plain strings are always JSON")
     }
 
-    /// The last lines that a person reads. Each job had its line when it ended; of several, those
-    /// that failed are named, for their lines may be far above.
+    /// Formats the summary for the terminal. If the run has several jobs, the text repeats the
+    /// names of the failed jobs, because their result lines may have scrolled out of view.
     pub fn text(&self) -> String {
         let told = |counts: &[(u64, &str)]| {
             let some = counts.iter().filter(|(number, _)| *number > 0);
@@ -274,7 +279,7 @@ impl Summary {
             format!("{result} in")
         };
         let mut text = format!("{run}: {result} {wall}; jobs: {jobs}; steps: {steps}");
-        // Not within a count.
+        // Break a long line between the groups of counts.
         for part in ["steps", "jobs"] {
             if text.lines().next().is_some_and(|line| line.len() > LINE_CHARS_MAX) {
                 text = text.replace(&format!("; {part}"), &format!("\n  {part}"));
@@ -293,24 +298,26 @@ impl Summary {
     }
 }
 
-/// Also where its time is over, which GitHub calls cancelled.
+/// Whether the job failed. A timeout counts as a failure, although its conclusion is `cancelled`,
+/// as on GitHub.
 pub fn has_failed(job: &v1::Job) -> bool {
     let is_over = job.failure_class() == v1::FailureClass::Timeout;
     job.conclusion() == v1::Conclusion::Failure
         || job.conclusion() == v1::Conclusion::Cancelled && is_over
 }
 
-/// Whether it has failed, and the run need not for that.
+/// Whether the job failed with `continue-on-error`, so that the failure does not fail the run.
 pub fn is_allowed(job: &v1::Job) -> bool {
     job.continue_on_error && job.conclusion() == v1::Conclusion::Failure
 }
 
-/// Whose fault it was that the job failed.
+/// The job's failure class in lowercase, such as `user` or `timeout`.
 pub fn class(job: &v1::Job) -> String {
     job.failure_class().as_str_name().trim_start_matches("FAILURE_CLASS_").to_lowercase()
 }
 
-/// Those in which a job was when its time was over, or it was cancelled: several, where some ran in the background.
+/// The steps that were running when the job timed out or was cancelled. Background steps can make
+/// this more than one step.
 pub fn cancelled_steps(result: &JobResult) -> impl Iterator<Item = &StepResult> {
     result.steps.iter().filter(|step| step.conclusion == "cancelled")
 }
@@ -320,13 +327,14 @@ pub fn failed_steps(result: &JobResult) -> impl Iterator<Item = &StepResult> {
     result.steps.iter().filter(|step| step.conclusion == "failure")
 }
 
-/// What `--json` prints of a run that was set going, or asked to end, and is not waited for. `asked`: where it is, as ` --data-dir state`.
+/// The `--json` output for a run that was started or cancelled without waiting. `run_args` are the
+/// options that select the farm, such as ` --data-dir state`.
 pub fn going(run: RunId, asked: &str, verbs: &[&str]) -> serde_json::Value {
     let next = Vec::from_iter(verbs.iter().map(|verb| format!("stead {verb}{asked} {run}")));
     serde_json::json!({ "run": run.to_string(), "next": next })
 }
 
-/// One character for a conclusion.
+/// The status symbol for a conclusion.
 pub fn mark(conclusion: Option<Conclusion>) -> &'static str {
     match conclusion {
         Some(Conclusion::Success) => "✓",

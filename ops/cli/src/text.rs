@@ -1,4 +1,5 @@
-//! Words for people: times, counts, and names that come from untrusted pipelines.
+//! Formats text for the terminal: tables, line wrapping, times and sizes. Also sanitizes names that
+//! come from untrusted workflows.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -10,16 +11,17 @@ use steading_model::duration_s;
 use steading_model::Timestamp;
 pub use steading_model::counted as count;
 
-/// Rather than cut cells to fewer characters, a table does without columns: a date has so many.
+/// A table drops optional columns before it truncates cells to fewer characters than this. The
+/// value is the width of a timestamp.
 const CUT_CHARS_FAIR: usize = 19;
 
-/// No cell is cut to fewer.
+/// Cells are never truncated to fewer characters than this.
 const CUT_CHARS_MIN: usize = 8;
 
-/// The text without control characters: a job's or step's name must not move the
-/// reader's cursor, ring a bell or end a line.
+/// Replaces control characters with spaces, so that a job or step name cannot move the cursor, ring
+/// the bell or start a new line.
 pub fn clean(text: &str) -> Cow<'_, str> {
-    // The bidirectional controls could show one name as another.
+    // Also replace bidirectional controls, which could make one name look like another.
     let bad = |c: char| {
         c.is_control()
             || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}')
@@ -31,21 +33,23 @@ pub fn clean(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The same of a text of several lines, which keeps them, and its tabs.
+/// Like [`clean`], but keeps line breaks and tabs.
 pub fn clean_lines(text: &str) -> String {
     let line = |line: &str| line.split('\t').map(clean).collect::<Vec<_>>().join("\t");
     text.lines().map(|text| line(text) + "\n").collect()
 }
 
-/// How wide the terminal is that a stream goes to; no bound elsewhere. What a test expects does not depend on the
-/// window that it is started in.
+/// The width of the terminal behind `stream`, or `usize::MAX` if the stream is not a terminal. Unit
+/// tests always get `usize::MAX`, so that their results do not depend on the window size.
 pub fn columns(stream: impl std::os::fd::AsFd) -> usize {
     let terminal = terminal_size::terminal_size_of(stream).filter(|_| !cfg!(test));
     terminal.map_or(usize::MAX, |(columns, _)| columns.0.into())
 }
 
-/// The lines, of which those that are too long go on below, set in: a terminal would break them within a word. What
-/// stands in backticks is for copying, and stays whole; so does a line of a source that is shown behind a bar.
+/// Wraps lines between words, and indents the continuation lines.
+///
+/// Text in backticks is never split, so that users can copy it. Source excerpts of the form `3 | …`
+/// are not wrapped either.
 pub fn folded(lines: &str, columns: usize) -> String {
     let mut text = String::new();
     for line in lines.split_inclusive('\n') {
@@ -72,7 +76,8 @@ pub fn folded(lines: &str, columns: usize) -> String {
 
 pub use steading_model::duration_text as duration;
 
-/// Milliseconds since the Unix epoch.
+/// Parses a `--since` value into milliseconds since the Unix epoch. The value is a date, a
+/// timestamp or a duration before now.
 pub fn since_ms(text: &str) -> Result<u64, String> {
     if let Some(seconds) = duration_s(text) {
         return Ok(now_ms().saturating_sub(seconds.saturating_mul(1_000)));
@@ -86,12 +91,12 @@ pub fn since_ms(text: &str) -> Result<u64, String> {
     })
 }
 
-/// `2026-11-21 06:31:27`, UTC, of milliseconds since the Unix epoch.
+/// Formats milliseconds since the Unix epoch as a UTC time, such as `2026-11-21 06:31:27`.
 pub fn date(ms: u64) -> String {
     Timestamp::from_ms(ms).date()
 }
 
-/// A number of bytes: `7 B`, `1.5 KiB`.
+/// Formats a size in binary units, such as `7 B` or `1.5 KiB`.
 pub fn bytes(number: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB"];
     if number < 1024 {
@@ -104,19 +109,20 @@ pub fn bytes(number: u64) -> String {
     format!("{whole}.{} {}", rest * 10 / 1024, units[unit])
 }
 
-/// The cells of a table's line, each [`clean`].
+/// Builds a table row, and applies [`clean`] to each cell.
 pub fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(|cell| clean(cell).into_owned()).to_vec()
 }
 
-/// Lines in columns as wide as their widest cell, two spaces between them; the first one is the head.
-/// Where stdout is a terminal that is too narrow, the longest cells are cut, but never a line's first.
+/// Lays out rows in aligned columns. The first row is the header. If stdout is a narrow terminal,
+/// the longest cells are truncated, except in the first column.
 pub fn table(rows: &[Vec<String>]) -> String {
     table_sparing(rows, &[])
 }
 
-/// The same, but the columns with these heads are left out where they are empty, and, in this
-/// order, where cutting is not enough.
+/// Like [`table`], but may omit the columns whose headers are in `optional`. Such a column is
+/// omitted if it is empty. If truncation is not enough to fit the terminal, further columns are
+/// omitted in the given order.
 pub fn table_sparing(rows: &[Vec<String>], spare: &[&str]) -> String {
     fitted(rows, spare, columns(std::io::stdout()))
 }
@@ -127,7 +133,7 @@ fn fitted(rows: &[Vec<String>], spare: &[&str], room: usize) -> String {
         rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0)
     };
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
-    // Position and width.
+    // The index and width of each column.
     let mut columns: Vec<(usize, usize)> = (0..count).map(|at| (at, widest(rows, at))).collect();
     let spare = spare.iter().filter_map(|name| head.iter().position(|cell| cell == name));
     let (empty, spare): (Vec<usize>, Vec<usize>) = spare.partition(|at| widest(body, *at) == 0);
@@ -161,12 +167,12 @@ fn width(cell: &str) -> usize {
     cell.chars().count()
 }
 
-/// A ref in full, where a branch may be named alone.
+/// Expands a short branch name to `refs/heads/NAME`. Full refs are returned unchanged.
 pub fn full_ref(text: &str) -> String {
     if text.starts_with("refs/") { text.to_owned() } else { format!("refs/heads/{text}") }
 }
 
-/// The word as a shell reads it back.
+/// Quotes a word for a POSIX shell if necessary.
 pub fn quoted(word: &str) -> String {
     let word = clean(word);
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+=,".contains(c);
@@ -177,7 +183,7 @@ pub fn quoted(word: &str) -> String {
     }
 }
 
-/// The same of a path.
+/// Quotes a path for a POSIX shell if necessary.
 pub fn quoted_path(path: &Path) -> String {
     quoted(&path.to_string_lossy())
 }

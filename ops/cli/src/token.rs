@@ -1,4 +1,4 @@
-//! `stead token`, `stead deny` and `stead allow`: who is let in, and who is kept out.
+//! `stead token`, `stead deny` and `stead allow`: manage join tokens and the deny list.
 
 use steading_base::now_ms;
 use steading_proto::tls::JoinToken;
@@ -18,17 +18,18 @@ use crate::out;
 use crate::out::tell_line;
 use crate::text::{self, count, date, row};
 
-/// Makes, lists or revokes join tokens.
+/// Creates, lists or revokes join tokens.
 ///
 /// # Errors
 ///
-/// [`Failure`] where no farm is named, or it refuses.
+/// [`Failure`] if no farm is selected or the farm rejects the request.
 pub(crate) async fn run(args: args::Token) -> Result<(), Failure> {
     match args.verb {
         TokenVerb::Create(args) => create(args).await,
         TokenVerb::List(args) => list(args).await,
         TokenVerb::Revoke(mut args) => {
-            // Who has found a token where it should not be has all of it. Its secret goes nowhere.
+            // Accept a whole token, which is what a user who finds a leaked token has. Strip the
+            // secret, so that only the ID is sent and printed.
             args.id.truncate(args.id.find('.').unwrap_or(args.id.len()));
             let request = v1::RevokeTokenRequest { id: args.id.clone() };
             let (farm, what) = (reach(&args.farm)?, "revoke the token");
@@ -64,13 +65,15 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
         uses: args.uses,
         ttl_ms: duration_ms(&args.ttl, 1, "15m, 12h or 7d")?,
     };
-    // A token whose answer was lost lets nobody in: nobody knows its secret.
+    // Retrying is safe. If a response is lost, nobody has the secret of the token that it
+    // contained.
     let farm = reach(&args.farm)?;
     let made = farm.ask("create a token", &request, IdentitiesClient::create_token).await?;
     if !args.json {
         out::line(&made.token)?;
     }
-    // All of them, so that whoever joins outlives the loss of one. The token is good without.
+    // List all coordinators, so that the new member can fail over. If the lookup fails, print a
+    // placeholder, because the token is valid anyway.
     let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
     let all = addresses(&farm, is_person).await;
     let farm = if all.is_empty() { "https://HOST:PORT".to_owned() } else { all.join(",") };
@@ -88,7 +91,8 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
         return out::line(object);
     }
     if args.for_cache.is_some() {
-        // First, for they fill a screen.
+        // Print the build tool settings first, because they would push the instructions off the
+        // screen.
         eprintln!("{}", door::lines_for(&made.token));
     }
     eprintln!(
@@ -117,7 +121,7 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What whoever joins with the token runs.
+/// The command with which the token's recipient joins the farm.
 fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) -> String {
     let name = name.map(|name| format!(" --name {name}")).unwrap_or_default();
     match role {
@@ -165,11 +169,11 @@ async fn list(args: args::TokenList) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Nobody believes the member any more.
+/// Adds an identity or a certificate to the deny list, or prints the deny list.
 ///
 /// # Errors
 ///
-/// [`Failure`].
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
     let Some(subject) = args.subject.filter(|_| !args.list) else {
         return list_denials(&args.farm, args.json).await;
@@ -203,11 +207,11 @@ async fn list_denials(farm: &args::Farm, json: bool) -> Result<(), Failure> {
     out::table(&rows, &[], "no denied identities")
 }
 
-/// Takes a denial back.
+/// Removes an entry from the deny list.
 ///
 /// # Errors
 ///
-/// [`Failure`].
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn allow(args: args::Allow) -> Result<(), Failure> {
     let request = v1::AllowRequest { subject: args.subject.clone() };
     let (farm, what) = (reach(&args.farm)?, "restore access");
@@ -230,8 +234,8 @@ fn reach(farm: &args::Farm) -> Result<Coordinators, Failure> {
     Ok(context::require(farm)?.coordinators)
 }
 
-/// What came of a removal, which may have been repeated after it worked. Only a look beforehand tells
-/// that from a mistyped name.
+/// Interprets the response to a removal. `NotFound` counts as success if the entry existed
+/// beforehand, because the request may have been retried after it succeeded.
 fn gone<T>(what: &str, was_there: bool, answer: Result<T, Status>) -> Result<(), Failure> {
     match answer {
         Err(status) if was_there && status.code() == Code::NotFound => Ok(()),

@@ -1,4 +1,5 @@
-//! `stead cluster commit-upgrade`, and what is said of an upgrade that can still be taken back.
+//! `stead cluster commit-upgrade`, and the status line for an upgrade that can still be rolled
+//! back.
 
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
@@ -9,11 +10,11 @@ use crate::out;
 use crate::reach::Reach;
 use crate::text::date;
 
-/// Raises the feature level to what all coordinators know.
+/// Raises the feature level to the highest level that all coordinators support.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or a coordinator is of the older version.
+/// [`Failure`] if the farm is unreachable or a coordinator still runs the older version.
 pub(crate) async fn commit(reach: &Reach, json: bool) -> Result<(), Failure> {
     let request = v1::CommitUpgradeRequest {};
     let committed =
@@ -26,7 +27,7 @@ pub(crate) async fn commit(reach: &Reach, json: bool) -> Result<(), Failure> {
     out::answer(json, serde_json::json!({ "feature_level": level }), said)
 }
 
-/// One line for people, without its end.
+/// Describes a pending upgrade in one line, without a trailing newline.
 pub fn describe(upgrade: &v1::PendingUpgrade) -> String {
     format!(
         "the upgrade to feature level {} can be rolled back until {} UTC, or until you run `stead \

@@ -1,4 +1,7 @@
-//! The command line: all verbs, each with its line of help.
+//! The subcommands of `stead`.
+//!
+//! This module defines the top-level command line. The submodules implement the subcommands, and
+//! mostly follow the groups in `stead --help`.
 
 mod help;
 mod slips;
@@ -37,8 +40,9 @@ pub struct Cli {
     pub verb: Verb,
 }
 
-// Only the verb that is said gets its options built. A doc comment on a struct of options would then
-// replace that verb's line in its own help, so those have plain ones.
+// To keep startup fast, clap builds only the options of the invoked subcommand. A doc comment on an
+// options struct would then replace the subcommand's description in its help, so those structs use
+// plain comments.
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum Verb {

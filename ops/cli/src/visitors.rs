@@ -1,5 +1,8 @@
-//! Processes that ask a `stead run` while it goes on. One that follows its logs comes back for each
-//! job, and once more for the run's end.
+//! Tracks the processes that connect to a `stead run` in progress, so that its shutdown can wait
+//! for them.
+//!
+//! Processes are tracked instead of connections, because a command that follows logs sends a new
+//! request for each job and a final request for the run's result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,25 +12,25 @@ use nix::unistd::Pid;
 use parking_lot::Mutex;
 use tokio::net::UnixStream;
 
-/// How long they are served when the run is over, and how often it is looked whether they have gone.
+/// How long the shutdown waits for clients to exit, and the polling interval during that wait.
 const STAY_MAX: Duration = Duration::from_secs(2);
 const STAY_POLL: Duration = Duration::from_millis(10);
 
-/// Those that lived when the last one came.
+/// The process IDs of the clients that were still running when the latest client connected.
 #[derive(Clone, Debug, Default)]
 pub struct Visitors(Arc<Mutex<Vec<Pid>>>);
 
 impl Visitors {
-    /// Somebody has connected.
+    /// Records the process behind a new connection.
     pub fn note(&self, stream: &UnixStream) {
-        // One of another namespace has no number here.
+        // A process in another PID namespace has no valid ID here.
         let pid = stream.peer_cred().ok().and_then(|it| it.pid()).filter(|pid| *pid > 0);
         let (pid, mut all) = (pid.map(Pid::from_raw), self.0.lock());
         all.retain(|other| lives(*other) && Some(*other) != pid);
         all.extend(pid);
     }
 
-    /// Resolves when all have ended, or have had their time.
+    /// Waits until all clients have exited, or until `EXIT_TIMEOUT` has passed.
     pub async fn gone(&self) {
         let wait = async {
             while self.0.lock().iter().copied().any(lives) {

@@ -1,4 +1,5 @@
-//! Where the warnings of the farm's parts go: to stderr, as a log or as words for a person.
+//! Sets up `tracing` output on stderr. Servers write a structured log, and other commands print
+//! plain warnings.
 
 use std::fmt;
 
@@ -12,13 +13,16 @@ use tracing_subscriber::registry::LookupSpan;
 use crate::args::LogFormat;
 use crate::text::clean;
 
-/// `format`: of a process that serves. `STEADING_LOG` says what is told besides warnings, and asks for a log.
+/// Installs the global subscriber. `format` is set only for coordinators and agents.
+///
+/// `STEADING_LOG` overrides the default filter `warn`, and switches other commands to the text log
+/// format.
 pub fn start(format: Option<LogFormat>) {
     let asked = std::env::var("STEADING_LOG").ok();
     let logs = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(asked.as_deref().unwrap_or("warn")))
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        // It would tell stderr that stderr cannot be written to, and panic.
+        // Otherwise a failed write to stderr would be reported on stderr, which panics.
         .log_internal_errors(false)
         .with_writer(std::io::stderr);
     match format.or(asked.map(|_| LogFormat::Text)) {
@@ -28,7 +32,8 @@ pub fn start(format: Option<LogFormat>) {
     }
 }
 
-/// As a verb's own: `warning: cannot read the step's log: you are denied (job 7)`.
+/// Formats an event like a command's own warnings, such as `warning: cannot read the step's log:
+/// permission denied (job 7)`.
 struct ForPeople;
 
 impl<S, N> FormatEvent<S, N> for ForPeople

@@ -1,4 +1,4 @@
-//! `stead watch`: follows a run to its end, from whatever point it is at.
+//! `stead watch`: follows an existing run until it finishes.
 
 use std::path::Path;
 use std::time::Instant;
@@ -19,11 +19,11 @@ use crate::signals::Signals;
 use crate::summary::{Summary, get_artifacts};
 use crate::text::{clean, count};
 
-/// Follows the run. INT and TERM end the watching, not the run.
+/// Follows the run. SIGINT and SIGTERM stop the command without cancelling the run.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run, or the farm stays away.
+/// [`Failure`] if the run does not exist or the farm stays unreachable.
 pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
     let started = Instant::now();
     let named = args.run.as_deref().map(run_id).transpose()?;
@@ -61,7 +61,8 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
         ));
     }
     if !over.interrupted {
-        // It may have ended long ago.
+        // Report the run's own duration, because the run may have finished long before this command
+        // started.
         let run = over.view.run();
         let took_ms = run.finished_ms.checked_sub(run.began_ms()).filter(|_| run.created_ms > 0);
         conclude(&screen, &over, took_ms.unwrap_or_else(|| ms_since(started)))?;
@@ -71,11 +72,12 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
     Ok(over.ended())
 }
 
-/// Puts the artifacts into `dir`, where there is one, and prints how the run ended: also where they cannot be had.
+/// Downloads the artifacts into `dir`, if set, and prints the run's summary even if the download
+/// fails.
 ///
 /// # Errors
 ///
-/// [`Failure`] for those, or as [`conclude`].
+/// [`Failure`] if the download fails, or as for [`print_summary`].
 pub(crate) async fn fetch_and_conclude(
     (coordinators, blobs): (&Coordinators, &Blobs),
     dir: Option<&Path>,
@@ -96,11 +98,11 @@ pub fn ms_since(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Prints how the run ended.
+/// Prints the run's summary.
 ///
 /// # Errors
 ///
-/// [`Failure::Farm`] where the summary that a program waits for cannot be written.
+/// [`Failure::Farm`] if the JSON summary cannot be written to stdout.
 fn conclude(screen: &Screen, over: &Over, wall_ms: u64) -> Result<(), Failure> {
     let Options { json, asked, .. } = &over.options;
     if let Some(all) = over.left.unfetched() {

@@ -1,4 +1,5 @@
-//! `stead web`, and `--web` of other verbs: links that sign people in on the farm's page.
+//! `stead web` and the `--web` option of other commands: create sign-in links for the farm's web
+//! UI.
 
 use std::process::{Command, Stdio};
 
@@ -30,7 +31,7 @@ pub struct Web {
     pub coordinated: Coordinated,
 }
 
-/// Prints a link that signs the caller in on the page.
+/// Prints a sign-in link for the web UI, or an API token with `--token`.
 pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(), Failure> {
     let to = match to {
         Some(path) if path.starts_with('/') => format!("?to={path}"),
@@ -50,7 +51,8 @@ pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(),
     out::line(format_args!("{}{to}", clean(&invited.link)))
 }
 
-/// `--web`: has a browser show this path of the page, where there is one, and prints the link.
+/// Implements `--web`: prints a sign-in link to `path` in the web UI, and opens the link if a
+/// browser is available.
 pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<(), Failure> {
     let invited = invite(&Reach::farm(coordinated).await?, false).await?;
     let link = format!("{}?to={path}", clean(&invited.link));
@@ -61,13 +63,13 @@ pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<(), Fa
     {
         let mut browser = Command::new(browser);
         browser.arg(&link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        // The link is printed all the same.
+        // Ignore errors, because the link is also printed.
         let _ = browser.spawn();
     }
     out::line(link)
 }
 
-/// The same for a run, or the first of its jobs that is called so.
+/// Like [`show`], for the page of a run or of the first job that matches `job`.
 pub(crate) async fn show_run(
     coordinated: &Coordinated,
     run: Option<&str>,

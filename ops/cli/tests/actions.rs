@@ -1,11 +1,12 @@
-//! Actions of others, from repositories in a folder: small ones, written for what they show.
+//! Tests third-party actions and reusable workflows, using small fixtures published to local Git
+//! repositories.
 
 use std::os::unix::fs::PermissionsExt as _;
 
 use crate::support::forge::{Forge, check_order};
 use crate::support::{Place, Said, kept_port};
 
-/// Says who it is, what it got, and at which stage.
+/// A Node.js action that prints its identity and inputs from its `pre`, `main` and `post` scripts.
 const GREET: &[(&str, &str)] = &[
     (
         "action.yml",
@@ -51,7 +52,7 @@ fn an_action_has_its_say_before_the_first_step_and_after_the_last_one() {
         let said = forge.place.run(&[late, &["run-1", "--data-dir", "data"]].concat());
         check_order(&said.ended(0), &order);
     }
-    // One that failed has nothing to save.
+    // The `post` script has `post-if: success()`, so a failed job skips it.
     let said = forge.run("      - uses: me/greet@v1\n      - run: exit 3\n").ended(1);
     assert!(!said.out.contains("post for"), "{said}");
 }
@@ -184,7 +185,7 @@ fn a_lock_file_decides_which_commit_an_action_is() {
     };
     run("me/say@v1").ended(0).said("it is old");
     run("me/say@v3").ended(2).said("`me/say@v3` is not in .github/workflows/actions.lock");
-    // What another action uses is locked as well, also where nothing is.
+    // Nested actions must also be in the lock file, even if the file lists no dependencies.
     run("me/outer@v1").ended(1).said("`me/say@v2` is missing from .github/workflows/actions.lock");
     let (head, _) = lock.split_once("dependencies").unwrap();
     forge.place.write("src/.github/workflows/actions.lock", format!("{head}dependencies: {{}}\n"));
@@ -219,7 +220,7 @@ fn what_an_action_knows_of_errors_holds_for_the_steps_after_it() {
     let action = "name: x\nruns:\n  using: composite\n  steps:\n    \
                   - {shell: sh, run: 'echo \"##[add-matcher]$GITHUB_ACTION_PATH/cc.json\"'}\n";
     forge.publish("me/cc", "v1", &[("action.yml", action), ("cc.json", matcher)]);
-    // Of files that are not there nothing is shown.
+    // Create the files first, because annotations are shown only for files that exist.
     let print = "mkdir src && touch src/a.c b.c; printf '%s\\n' \"$PWD/src/a.c:7: no such thing\" 'b.c:8: note'; \
                  printf '50%%\\rsrc/a.c:9: long, and last %03000d' 0";
     let said = forge.run(&format!("      - uses: me/cc@v1\n      - run: |\n          {print}\n"));
@@ -286,7 +287,7 @@ jobs:
     let own = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [run: 'echo ${{ job.workflow_ref == github.workflow_ref }}']}}";
     forge.run_pipeline(own).ended(0).said("| true");
     call("v2").ended(2).said("no tag or branch `v2` found");
-    // Whoever only looks needs no network.
+    // `stead lint` does not fetch remote workflows, so it needs no network.
     let lint = forge.place.run(&["lint", "src/p.yml"]);
     lint.ended(0).said("`me/shared/.github/workflows/outer.yml@v2` was not checked");
 }
@@ -345,7 +346,7 @@ fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
     assert!(!said.to_string().contains("last known commit"), "{said}");
     let commit = forge.commit_of("me/tool", "v1");
     run(&away).ended(0).said("it has run").said(&format!("using the last known commit {commit}"));
-    // Not one that could not be fetched.
+    // A commit that could not be fetched does not become the offline fallback.
     let tag = there.join("me/tool/.git/refs/tags/v1");
     forge.publish("me/tool", "v1", &[("more", "")]);
     let tree = forge.commit_of("me/tool", "v1^{tree}");
@@ -353,7 +354,7 @@ fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
         .unwrap();
     run(there.to_str().unwrap()).said("cannot fetch `https://forge.example/me/tool`");
     run(&away).ended(0).said(&commit);
-    // Nor what was taken back.
+    // A tag that was deleted from the forge loses its offline fallback.
     std::fs::remove_file(tag).unwrap();
     run(there.to_str().unwrap()).ended(1).said("no tag or branch");
     run(&away).ended(3);

@@ -1,8 +1,10 @@
-//! Cached steps find and leave around their workspace what others find and leave there.
+//! Tests that caching a step does not change how the step reads and writes files outside the
+//! workspace.
 
 use crate::support::{Place, Said};
 
-/// What a step finds prepared, what it runs, and what the next one says.
+/// Named scenarios with three scripts each: the setup, the step under test, and a final step that
+/// prints the outcome.
 const STORIES: [(&str, [&str; 3]); 62] = [
     ("closed", ["mkdir d; echo a > d/a; chmod 555 d", "chmod 755 d; rm d/a", "ls d; echo end"]),
     (
@@ -413,7 +415,8 @@ jobs:
         place.run(&["run", "ci.yml"]).ended(0).said("use `$GITHUB_OUTPUT` instead");
         place.run(&["run", "ci.yml", "--ref", "bad"]).ended(1).said("exit code 7");
     }
-    // What is another one in each run reaches no step that does not name it.
+    // A variable that changes on every run does not affect the cache key of a step that never
+    // refers to it.
     let job = "{runs-on: host, steps: [{run: 'echo >out', x-steading: {cache: {inputs: [none], outputs: [out], isolation: optional}}}]}";
     place.write(
         "ci.yml",
@@ -423,7 +426,8 @@ jobs:
     place.run(&["run", "ci.yml"]).ended(0).said("1 cached");
 }
 
-/// mypy and `cmake --install` would take the second for the first.
+/// Tools such as mypy and `cmake --install` would treat two versions written within one second as
+/// the same file.
 #[test]
 fn a_hit_writes_a_file_again_no_sooner_than_a_second_later_if_its_command_could_not() {
     let place = Place::empty();
@@ -433,7 +437,7 @@ fn a_hit_writes_a_file_again_no_sooner_than_a_second_later_if_its_command_could_
         "{uses: actions/checkout@v6}",
         &format!("{{run: echo 1 > out, {cache}}}"),
         "{run: date -r out +%s%N > noted}",
-        // Its work.
+        // The sleep simulates a command that takes more than a second.
         &format!("{{run: sleep 1.1; echo 2 > out, {cache}}}"),
         "{run: test $(($(date -r out +%s%N) - $(cat noted))) -ge 1000000000}",
     ]

@@ -1,8 +1,10 @@
-//! Artifacts of actions that bring GitHub's client for them, and of ours, are the same ones.
+//! Tests that GitHub's `@actions/artifact` client and the built-in artifact actions can read each
+//! other's artifacts.
 
 use crate::support::forge::{Forge, check_order};
 
-/// Uploads, lists, replaces and removes by the client that the originals are made of.
+/// A script that uploads, lists, downloads and deletes artifacts with `@actions/artifact`, the
+/// library behind GitHub's artifact actions.
 const CLIENT: &str = r"
 const {default: client} = await import(`${process.env.TOOLKIT}/@actions/artifact/lib/artifact.js`);
 const {mkdirSync, readFileSync, readdirSync, writeFileSync} = await import('node:fs');

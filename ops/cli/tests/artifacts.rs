@@ -1,10 +1,11 @@
-//! Artifacts where the inputs of their actions decide, as in GitHub's own.
+//! Tests that the built-in artifact actions handle their inputs as GitHub's do, and that
+//! `stead artifacts` downloads safely.
 
 use crate::checkout::{commit, git, repository};
 use crate::support::{Place, Said};
 
-/// Uploads `one` and `two`, or only the first; downloads them with each of these, and says what is
-/// where.
+/// Download cases: the artifacts to upload, the version of `actions/download-artifact`, and its
+/// inputs. `FOUND` lists the expected files for each case.
 const DOWNLOADS: [(&str, &str, &str); 7] = [
     ("one", "v8", "{}"),
     ("one", "v4", "{}"),
@@ -166,7 +167,8 @@ fn an_upload_says_how_its_artifact_is_found() {
     assert!(id.parse::<u32>().is_ok() && url.ends_with(&format!("/artifacts/{id}")), "{line}");
 }
 
-/// Each job has a cached step that masks what others have, too.
+/// In each matrix job, a cached step masks values from source and artifact files that the other
+/// jobs also use.
 #[test]
 fn what_a_cached_step_masks_stays_in_artifacts_and_in_the_source() {
     let place = Place::empty();

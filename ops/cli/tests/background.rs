@@ -1,9 +1,10 @@
-//! Steps in the background, and what waits for them.
+//! Tests background and parallel steps, and the `wait`, `wait-all` and `cancel` steps that control
+//! them.
 
 use crate::support::forge::Forge;
 use crate::support::{Place, Said};
 
-/// A job with these steps. Each is one more item of `steps`.
+/// Creates a project whose only job has the given YAML list of steps.
 fn job(steps: &str) -> Place {
     let place = Place::empty();
     let head = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n";
@@ -20,7 +21,7 @@ fn run(steps: &str) -> Said {
     run_in(&job(steps))
 }
 
-/// The first step ends once the one after it has run, or never.
+/// The background step blocks on a FIFO until the next step runs, so the two must overlap.
 #[test]
 fn what_a_step_in_the_background_tells_counts_once_it_was_waited_for() {
     let said = run("
@@ -39,7 +40,7 @@ fn what_a_step_in_the_background_tells_counts_once_it_was_waited_for() {
     said.said("a | late [12serversuccess]");
 }
 
-/// Each of the group needs the other one.
+/// Each step in the group blocks until the other step has run.
 #[test]
 fn steps_of_a_group_run_at_the_same_time() {
     let said = run("
@@ -91,7 +92,7 @@ fn the_end_of_a_job_waits_for_the_rest() {
     said.ended(1).said("a | the last word").said("exit code 4");
 }
 
-/// Its results depend on what the other one does meanwhile.
+/// A step's outputs could depend on what a concurrent step does, so the step cannot be cached.
 #[test]
 fn no_step_is_cached_beside_another_one() {
     let steps = "
@@ -132,7 +133,7 @@ fn an_action_finds_what_it_kept_though_another_step_ran_beside_it() {
     assert_eq!(said.out.matches("a | kept 1 and 2").count(), 3, "{said}");
 }
 
-/// The same commands write the same files in the other order.
+/// The two runs execute the same commands and write the same files, but in a different order.
 #[test]
 fn what_ran_beside_a_step_keeps_its_order_for_cached_ones() {
     let place = job("
@@ -225,7 +226,8 @@ fn a_step_that_does_not_begin_has_its_end_before_the_next_one() {
     said.ended(1).said("a | it was skipped").said("step 5 Deploy … skipped");
 }
 
-/// It has its turn only behind ten others, which end once the file is there.
+/// The step cannot start until ten other background steps finish, which happens only after the file
+/// `f` exists.
 #[test]
 fn a_step_runs_by_what_its_if_said_before_the_next_one() {
     let others = "      - {background: true, run: 'flock ../gate true'}\n".repeat(10);

@@ -1,5 +1,5 @@
-//! Whatever is wrong with what a person wrote: exit code 2, the place, a way out,
-//! and never a panic.
+//! Tests that invalid user input produces exit code 2, a source location and a hint, and never a
+//! panic.
 
 use crate::support::{Place, Said};
 
@@ -31,7 +31,7 @@ fn files_that_users_write_may_start_with_a_byte_order_mark() {
     let place = Place::empty();
     place.write("contexts.json", "\u{feff}{\"vars\": {\"A\": \"found\"}}");
     place.run(&["expr", "vars.A", "--contexts", "contexts.json"]).ended(0).said("found");
-    // The error is about a value, so the file was parsed.
+    // The error is about a setting's value, which shows that the file was parsed.
     place.write("config.json", "\u{feff}{\"segment_bytes\": 1}");
     let words = ["coordinator", "--config", "config.json", "--data-dir", "d", "--listen", "unix:s"];
     place.run(&words).said("invalid `segment_bytes`");
@@ -53,7 +53,7 @@ fn a_pipeline_that_is_too_large_or_not_there_is_refused() {
 #[test]
 fn a_run_that_cannot_be_planned_further_ends_and_says_why() {
     let place = Place::empty();
-    // What is wrong quotes what another job gave.
+    // The planning error quotes a very large output from another job.
     let large = "head -c 600000 /dev/zero | tr '\\\\0' x";
     place.write(
         "p.yml",
@@ -66,7 +66,7 @@ fn a_run_that_cannot_be_planned_further_ends_and_says_why() {
         ),
     );
     place.run(&["run", "p.yml"]).ended(1).said("continue-on-error");
-    // More than the state keeps of a job.
+    // These labels exceed the size limit for a job in the replicated state.
     let labels: Vec<String> = (0..6).map(|n| format!("l{n:0100}")).collect();
     let labels = labels.join(",");
     let job = format!("{{runs-on: [{labels}], steps: [{{run: 'true'}}]}}");
@@ -185,7 +185,7 @@ fn an_action_is_checked_as_one() {
     let action = "runs:\n  using: composite\n  steps:\n    - run: make\n      shell: bash\n";
     place.write("action.yml", action);
     place.write(".github/actions/setup/action.yaml", action);
-    // Here it is a workflow, whatever it is called.
+    // A file in `.github/workflows` is a workflow even if its name is `action.yml`.
     place.write(".github/workflows/action.yml", GOOD);
     for words in
         [&["lint"][..], &["lint", "action.yml", ".github/workflows", ".github/actions/setup"]]
@@ -262,7 +262,8 @@ fn check(pipeline: impl AsRef<[u8]>, want: &[&str]) {
     assert!(!place.path().join(".steading").exists(), "a bad pipeline leaves no state");
 }
 
-/// Nine anchors, each naming the one before nine times: some 400 million nodes.
+/// Returns a YAML bomb: nine anchors that each refer to the previous anchor nine times, which
+/// expands to about 400 million nodes.
 fn bomb() -> String {
     let mut text = "on: push\na0: &a0 [x]\n".to_owned();
     for at in 1..10 {
@@ -302,7 +303,7 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
         ("runs --coordinator https://me:hunter2@a.example:1,https://me:b@b.example:1", "***@a."),
         ("runs docker://me:hunter2@forge.example/a@sha256:ab", "***@forge.example/a@sha256:ab"),
         ("runs https://hunter2@forge.example/a@v1", "***@forge.example/a@v1"),
-        // No secrets.
+        // The next four cases contain no secrets and must not be masked.
         ("runs docker://alpine:3@sha256:ab", "docker://alpine:3@sha256:ab"),
         ("run farm.db.20270103 --var RANGE=0a1b2c3d..4e5f6a7b", "farm.db.20270103"),
         ("runs ssh://git@forge.example/a", "ssh://git@forge.example/a"),

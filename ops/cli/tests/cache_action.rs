@@ -1,9 +1,9 @@
-//! `actions/cache` as part of the agent: what it saves GitHub's own client finds, and the other way
-//! round, file by file.
+//! Tests the built-in `actions/cache`, including that it saves and restores the same files as
+//! GitHub's `@actions/cache` client.
 
 use crate::support::forge::{Forge, check_order};
 
-/// The paths that are saved and restored, a list each.
+/// Values of the `path` input to test. Each value is a newline-separated list of patterns.
 const PATHS: [&str; 15] = [
     "deps",
     "./deps/",
@@ -22,7 +22,7 @@ const PATHS: [&str; 15] = [
     "nothing\\nREADME",
 ];
 
-/// What there is to save.
+/// A script that creates the files to cache.
 const FILES: &str = r#"
 mkdir -p deps/lib/.hidden deps/empty "odd name" ~/.story
 echo a > deps/a.c; echo b > deps/lib/b.o; echo c > deps/lib/.hidden/c.o; echo d > README
@@ -31,13 +31,15 @@ ln -s lib deps/link; ln -s nowhere deps/dead; ln deps/a.c deps/same.c
 chmod 750 deps/a.c deps/empty; find . ~/.story -exec touch -hd @1000000000.5 {} +
 "#;
 
-/// All that is there, and how; then nothing is. What no archive dates is new.
+/// A script that writes a listing of all files, with metadata and checksums, to `$1` and then
+/// deletes the files. Timestamps that were not restored from an archive appear as `new`.
 const LOOK: &str = r#"mkdir -p ~/.story
 { find . ~/.story -mindepth 1 -printf '%P %y %m %n %T@ %l\n'; find . ~/.story -type f -exec md5sum {} +; } |
   sed -E 's/ 1[5-9][0-9]{8}[.][0-9]+ / new /' | sort > "$1"
 chmod -R u+w . 2>/dev/null; find . -mindepth 1 -delete; rm -rf ~/.story"#;
 
-/// Saves and restores by the client that the original is made of.
+/// A script that saves and restores caches with `@actions/cache`, the library behind GitHub's cache
+/// action.
 const CLIENT: &str = r"
 const cache = await import(`${process.env.TOOLKIT}/@actions/cache/lib/cache.js`);
 const {execFileSync} = await import('node:child_process');
@@ -138,7 +140,8 @@ fn who_may_only_read_caches_saves_none() {
 #[test]
 fn a_virtual_environment_names_the_folders_of_the_job_that_restores_it() {
     let Some(forge) = Forge::new() else { return };
-    // Who says `sudo` sees the machine's own paths.
+    // A job whose script mentions `sudo` sees the host's real paths, so the saving and restoring
+    // jobs have different paths.
     let run = |key: &str, word: &str| {
         forge.run(&format!(
             r#"      - {{uses: actions/cache@v5, with: {{path: ".venv\n~/venv", key: {key}}}}}

@@ -1,9 +1,11 @@
-//! Caches as actions have them: GitHub's own client and sccache, on the farm's service.
+//! Tests the farm's implementation of the Actions cache API with GitHub's `@actions/cache` client
+//! and with sccache.
 
 use crate::support::forge::{Forge, check_order};
 use crate::support::tool;
 
-/// Restores what it may, and saves what it wanted unless that is there.
+/// A script that restores the best matching cache entry, and saves a new entry unless the key
+/// matched exactly.
 const CACHE: &str = r"
 // As releases before 4.2 speak.
 if (process.env.INPUT_OLD) delete process.env.ACTIONS_CACHE_SERVICE_V2;
@@ -22,7 +24,7 @@ if (found !== key) {
 }
 ";
 
-/// Asks as no client should, or as one does that lost its patience.
+/// A script that sends invalid, duplicate and aborted requests to the cache API.
 const ODD: &str = r"
 const {ACTIONS_RESULTS_URL: origin, ACTIONS_RUNTIME_TOKEN: token, NO_PROXY} = process.env;
 const call = async (method, message, signal) => {
@@ -68,7 +70,7 @@ console.log(`range ${await range('bytes=1-')}, behind ${await range('bytes=3-')}
 console.log(`around ${NO_PROXY}`);
 ";
 
-/// Compiles by sccache, which is started for it.
+/// A script that starts sccache, compiles one file and prints the cache statistics.
 const COMPILE: &str = r"
 const {execFileSync} = await import('node:child_process');
 const env = {...process.env, SCCACHE_GHA_ENABLED: 'on', SCCACHE_DIR: '/nowhere'};
@@ -91,7 +93,7 @@ fn what_githubs_client_saves_a_later_run_finds() {
     let metadata =
         "name: x\ninputs: {key: {}, large: {}, old: {}}\nruns: {using: node24, main: main.mjs}\n";
     forge.publish("me/cache", "v1", &[("action.yml", metadata), ("main.mjs", CACHE)]);
-    // A proxy that is away: nothing is to go there.
+    // Set an unreachable HTTP proxy to check that cache requests bypass the proxy.
     let save = |with: &str| {
         forge.run(&format!(
             "      - uses: me/cache@v1\n        with: {{{with}}}\n        \
@@ -103,7 +105,7 @@ fn what_githubs_client_saves_a_later_run_finds() {
     let first = save("key: deps-1");
     check_order(&first, &["found undefined: none", "saved true", "again false", "see nothing"]);
     check_order(&save("key: deps-1"), &["found deps-1: for deps-1"]);
-    // In blocks, in parallel.
+    // The client uploads a large entry as parallel blocks.
     check_order(&save("key: deps-2, large: yes"), &["found deps-1: for deps-1", "saved true"]);
     check_order(&save("key: deps-"), &["found deps-2: for deps-2", "saved true"]);
     check_order(

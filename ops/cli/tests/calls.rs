@@ -1,9 +1,10 @@
-//! Jobs and matrices of calls that fail and are retried, and calls of which a person's machine runs a part.
+//! Tests retries, matrices, concurrency groups and skipped jobs in calls to reusable workflows.
 
 use crate::farm::Farm;
 use crate::support::{Place, Said};
 
-/// Jobs by their first lines. The first one of the leg `a` fails at its first attempt.
+/// Builds a reusable workflow from the opening text of each job's YAML mapping. The `build` job
+/// fails on the first attempt when the input `n` is `a`.
 fn called(jobs: &[&str]) -> String {
     let step = "test $GITHUB_JOB-${{ inputs.n }}-$GITHUB_RUN_ATTEMPT != build-a-1";
     let job = |begin: &&str| match begin.contains("uses") {
@@ -26,14 +27,15 @@ fn retry(place: &Place) -> Said {
     place.run(&["retry", "--data-dir", "data"])
 }
 
-/// The names of the jobs that ran, in the order of their ends.
+/// Returns the names of the jobs that ran, in the order in which they finished.
 fn did(said: &Said) -> Vec<&str> {
     let ended =
         said.out.lines().chain(said.err.lines()).filter_map(|it| it.strip_prefix(['✓', '✗']));
     ended.filter_map(|line| line.trim_start().split("  ").next()).collect()
 }
 
-/// Of those that begin so, the last words.
+/// For each prefix in `begins`, returns the last word of every finished job name with that prefix,
+/// joined by spaces.
 fn ran(said: &Said, begins: &[&str]) -> Vec<String> {
     let of = |begin: &&str| {
         let names = did(said).into_iter().filter(|name| name.starts_with(begin));
@@ -51,7 +53,8 @@ fn a_retry_does_what_fail_fast_held_back_and_in_its_order() {
         "deploy: {needs: [ci, report], if: \"always() && needs.ci.result == 'success'\"",
         "tidy: {needs: deploy, if: always(), uses: ./.github/workflows/tidy.yml",
     ];
-    // The second leg's build ends only when it is known that the first one's has failed.
+    // The build of matrix entry `b` waits until a later job has observed that the build of entry
+    // `a` failed.
     let shared = crate::support::seen_by_jobs();
     let known = shared.path().join("known").display().to_string();
     let tells = format!("run: 'touch {known}; ");
@@ -292,7 +295,7 @@ fn calls_of_one_group_follow_each_other_whole_and_what_tidies_up_outlives_their_
     let allow = |jobs: &str| {
         jobs.split(' ').for_each(|it| std::fs::write(shared.path().join(it), "").unwrap())
     };
-    // Each look takes a process's start.
+    // No sleep is needed, because each poll starts a process.
     let until = |run: &str, is_so: &dyn Fn() -> bool| {
         let end = std::time::Instant::now() + std::time::Duration::from_secs(120);
         while !is_so() {

@@ -1,4 +1,4 @@
-//! `actions/checkout` as jobs meet it: real repositories, the real git.
+//! Tests the built-in `actions/checkout` with real repositories and the real `git` binary.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -42,7 +42,8 @@ fn a_cached_step_that_asks_git_behind_the_scenes_is_told_the_truth() {
     commit(&place, "a linter");
     let run = || place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("looks at tools/lint");
     run().said("the step uses Git, but");
-    // Not tried again with other sources.
+    // The step still sees the repository after the sources change, without another attempt to cache
+    // it.
     place.write("b", "");
     commit(&place, "another file");
     run().said("looks at b");
@@ -58,7 +59,8 @@ fn what_was_not_committed_is_no_change_of_the_job() {
     for _ in 0..2 {
         place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("changed").said("untracked");
     }
-    // From within a hook git tells all programs which repository is meant.
+    // Inside a Git hook, environment variables point every child process at the user's repository
+    // and index.
     let mut run = place.stead(&["run", "ci.yml", "--verbose"]);
     run.env("GIT_DIR", ".git").env("GIT_INDEX_FILE", place.path().join(".git/index"));
     let output = run.env("GIT_PREFIX", "").output().unwrap();
@@ -215,7 +217,8 @@ fn the_runs_source_is_on_the_branch_that_was_asked_for_and_without_worktrees_of_
     place.write("ci.yml", pipeline(steps).replace("on: push", "on: pull_request"));
     let run = ["run", "ci.yml", "-v", "--event", "pull_request", "--event-payload", "pr.json"];
     place.run(&run).ended(0).said("on [topic]");
-    // What is checked out is its merge.
+    // The event's head is a different commit, so the source stands for the pull request's merge
+    // commit and `HEAD` is detached.
     place.replace("pr.json", r#""topic""#, &format!(r#""topic", "sha": "{}""#, "1".repeat(40)));
     place.run(&run).ended(0).said("on []");
 }
@@ -249,7 +252,7 @@ fn a_branch_is_the_runs_source_only_where_it_cannot_be_anything_else() {
             "--secret",
             &secret,
         ]);
-        // It has no remote.
+        // The repository has no remote, so any case that needs a fetch fails.
         let said = said.ended(i32::from(is_fetched));
         assert_eq!(
             said.to_string()
@@ -283,7 +286,7 @@ fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
     let (inner, library, place) = (repository(), repository(), repository());
     add_submodule(&library, &inner, "inner");
     add_submodule(&place, &library, "vendor/a lib");
-    // A commit that only this machine has, and a change on top of it.
+    // Give the submodule an unpushed commit and an uncommitted change.
     git(&place, &["-C", "vendor/a lib", "commit", "-q", "--allow-empty", "-m", "only here"]);
     place.write("vendor/a lib/a", "changed\n");
     let steps = "- {uses: actions/checkout@v6}
@@ -309,7 +312,7 @@ fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
          - run: git -C 'vendor/a lib/inner' fsck && git rm -qf 'vendor/a lib'";
     place.write("ci.yml", pipeline(steps));
     let from = format!("inner is from {}\n", inner.path().display());
-    // Nobody is asked for anything.
+    // Delete the upstream repositories to show that the checkout fetches nothing.
     drop((inner, library));
     let mut run = place.stead(&["run", "ci.yml", "--verbose", "--secret", "GITHUB_TOKEN"]);
     let said =
@@ -332,19 +335,20 @@ fn a_step_can_fetch_submodules_for_itself() {
          - run: git submodule update --remote && test -f lib/newer";
     place.write("ci.yml", pipeline(steps));
     commit(&place, "with a submodule");
-    // The library lies in the machine's `/tmp`.
+    // The runs need `--host-env`, because the library repository is in the host's `/tmp`.
     library.write("newer", "");
     commit(&library, "newer");
     let run =
         || place.run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"]).ended(0);
     assert!(!run().out.contains("warning"));
-    // Nobody looks into what a step writes for what a run has to bring along.
+    // An action that a step creates at run time is not scanned when the source snapshot is made, so
+    // the snapshot lacks the submodule.
     let step = "{uses: actions/checkout@v6, with: {submodules: true}}";
     place.write("later.yml", format!("runs: {{using: composite, steps: [{step}]}}"));
     let steps = "- uses: actions/checkout@v6\n- run: mv later.yml action.yml\n- uses: ./\n- run: test -f lib/a";
     place.write("ci.yml", pipeline(steps));
     run().said("fetching `lib` from the remote, without local changes");
-    // One that git fetched outlives a checkout that cleans nothing.
+    // A submodule that Git fetched from its remote survives a later checkout with `clean: false`.
     git(&place, &["submodule", "--quiet", "deinit", "--force", "lib"]);
     let steps = "- {uses: actions/checkout@v6, with: {submodules: true}}
          - {uses: actions/checkout@v6, with: {submodules: true, clean: false}}
@@ -390,7 +394,8 @@ fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
 #[test]
 fn what_a_checkouts_git_starts_finds_the_token_once_and_a_job_that_is_kept_has_none() {
     let place = repository();
-    // In the place of git-lfs, which sends each that it finds.
+    // A fake `git-lfs` that counts authorization headers. The real `git-lfs` sends every header
+    // that it finds.
     place.write("git-lfs", "#!/bin/sh\necho $1 finds $(git config -l | grep -c AUTHORIZATION)\n");
     let steps = "- uses: actions/checkout@v6
                  - run: install git-lfs $RUNNER_TEMP && echo $RUNNER_TEMP >>$GITHUB_PATH
@@ -436,9 +441,11 @@ fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who
     place.run(&["run", "ci.yml"]).ended(1).said("a private repository requires the `token` input");
 }
 
-/// As `o/r`, by git's dumb protocol. It is away at first, and like GitHub takes no two tokens. Returns its address.
+/// Serves `git_dir` as the private repository `o/r` over Git's dumb HTTP protocol, and returns the
+/// server's URL. The first request gets a 503. Like GitHub, the server rejects a request with two
+/// authorization headers.
 fn serve_privately(git_dir: PathBuf) -> String {
-    /// `x-access-token:one-token`
+    /// Base64 encoding of `x-access-token:one-token`.
     const BASIC: &str = "eC1hY2Nlc3MtdG9rZW46b25lLXRva2Vu";
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
@@ -479,7 +486,7 @@ pub(crate) fn pipeline(steps: &str) -> String {
     format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n{steps}")
 }
 
-/// One with a commit and a tag.
+/// Creates a repository with one commit on `main`, tagged `v1.0`.
 pub(crate) fn repository() -> Place {
     let place = Place::empty();
     git(&place, &["init", "-q", "-b", "main"]);
@@ -499,7 +506,7 @@ pub(crate) fn git(place: &Place, words: &[&str]) -> String {
     let output = Command::new("git")
         .current_dir(path)
         .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
-        // Or a newer git goes on writing when the command has ended.
+        // Otherwise, recent Git versions keep writing to the repository after the command exits.
         .args(["-c", "maintenance.auto=false"])
         .args(words)
         .output()

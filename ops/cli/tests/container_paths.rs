@@ -1,4 +1,5 @@
-//! What a job and its containers see of each other. The values are those of GitHub's runner 2.324.0, which was given the same jobs.
+//! Tests the paths, users and services that a job shares with its containers. The expected values
+//! come from running the same jobs on GitHub's runner 2.324.0.
 
 use std::fs::Permissions;
 use std::io::{BufRead as _, BufReader};
@@ -40,7 +41,7 @@ fn a_service_mounts_the_folders_that_the_steps_know_and_is_told_that_it_is_in_ci
 #[test]
 fn a_service_whose_check_passes_before_it_has_its_port_is_not_ready() {
     let Some(engine) = engine() else { return };
-    // It gets its port once it has been checked twice.
+    // The service starts listening only after its health check has run twice.
     let with = format!(
         "services:
       db:
@@ -61,7 +62,7 @@ fn a_service_whose_check_passes_before_it_has_its_port_is_not_ready() {
 fn a_checkouts_settings_lead_an_image_to_the_token() {
     let Some(engine) = engine() else { return };
     let place = Place::empty();
-    // The image has no git to follow them.
+    // The image has no `git`, so this script follows the include in `.git/config` itself.
     let follow = r#"named=$(busybox grep -A1 "gitdir:$PWD/.git" .git/config | busybox grep -o '/github/file[^"]*')"#;
     place.write("src/follow", format!("{follow}; busybox grep extraheader $named"));
     let steps = format!(
@@ -110,7 +111,7 @@ fn a_container_that_asks_for_an_init_has_ours() {
 fn an_image_has_a_home_of_its_own_and_tells_of_files_by_its_own_paths() {
     let Some(engine) = engine() else { return };
     let place = Place::empty();
-    // Without an `action.yml`.
+    // This action has only a `Dockerfile` and no `action.yml`.
     place.write(
         "src/lint/Dockerfile",
         format!("FROM {IMAGE}\nENTRYPOINT [\"sh\", \"-e\", \"lint/main\"]\n"),
@@ -156,7 +157,8 @@ fn a_checkout_takes_the_containers_git_where_the_machines_cannot_be_started() {
     let Some(engine) = engine() else { return };
     let place = Place::empty();
     let with = format!("container: {{image: '{IMAGE}', options: --user app}}");
-    // Nothing on the machine runs it, nor is another one on the step's PATH.
+    // Create a fake `git` that runs only inside the container, and make it the only `git` on the
+    // step's `PATH`.
     let steps = format!(
         "- run: cd $RUNNER_TEMP; printf '#!/bin/busybox sh\\n/bin/cat /etc/where' >git; busybox chmod +x git
       - {{uses: actions/checkout@v6, with: {{repository: o/r, ref: {}}}, env: {{PATH: '${{{{ runner.temp }}}}'}}}}",
@@ -192,7 +194,8 @@ fn who_is_not_root_has_steps_that_write_without_capabilities_and_share_their_hom
     run_as_nobody(&engine, &Place::empty(), &with, &steps);
 }
 
-/// The job succeeds, and leaves nothing of anybody else.
+/// Runs the job as the user `nobody`. Asserts that the job succeeds and leaves no files owned by
+/// other users.
 fn run_as_nobody(engine: &Engine, place: &Place, with: &str, steps: &str) {
     let mut stead = engine.run_with(place, with, steps);
     let socket = engine.host.trim_start_matches("unix://");
@@ -213,7 +216,7 @@ fn run_as_nobody(engine: &Engine, place: &Place, with: &str, steps: &str) {
     assert_eq!(String::from_utf8_lossy(&left.stdout), "");
 }
 
-/// Whether a folder above it lets no others through.
+/// Returns true if an ancestor directory of `path` denies search permission to other users.
 fn is_hidden(path: &str) -> bool {
     let is_closed = |folder: &Path| folder.metadata().is_ok_and(|it| it.mode() & 1 == 0);
     Path::new(path).ancestors().skip(1).any(is_closed)
@@ -292,7 +295,7 @@ fn no_part_of_a_secret_shows_where_a_services_log_is_cut() {
 #[test]
 fn a_job_that_is_cancelled_while_an_image_does_not_come_cleans_up() {
     let Some(engine) = engine() else { return };
-    // It takes connections, and never answers.
+    // This registry accepts connections but never responds.
     let registry = TcpListener::bind("127.0.0.1:0").unwrap();
     let image = format!("{}/slow", registry.local_addr().unwrap());
     let (place, with) = (Place::empty(), format!("services: {{db: {{image: '{image}'}}}}"));

@@ -1,4 +1,5 @@
-//! Jobs that run in containers, on the engine that CI started.
+//! Tests job containers, service containers and Docker actions on the container engine that CI
+//! provides.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -14,19 +15,21 @@ use steading_capabilities::skip;
 use crate::support::forge::Forge;
 use crate::support::{Place, Said, tool, wait_for};
 
-/// A root with busybox, whose tools are links to it, and a file that says where one is.
+/// Name of the test image. The image contains busybox and a marker file, `/etc/where`, that shows
+/// whether a step runs inside the image.
 pub(crate) const IMAGE: &str = "steading-test/busybox:1";
 
-/// How long an engine may take to end a container.
+/// Timeout for a container engine operation, such as removing a container.
 pub(crate) const WAIT: Duration = Duration::from_secs(30);
 
-/// The engine's command line, where there is an engine and an image was made.
+/// Returns the shared container engine with the test image imported, or `None` if no engine is
+/// available.
 pub(crate) fn engine() -> Option<Engine> {
     let socket = tool("STEADING_ENGINE", "engine")?;
     Some(Engine::with_image(&socket))
 }
 
-/// What is in the image.
+/// Builds the root file system of the test image.
 pub(crate) fn root() -> Place {
     let root = Place::empty();
     let path = std::env::var_os("PATH").unwrap();
@@ -70,13 +73,13 @@ impl Engine {
         command
     }
 
-    /// A job whose steps run in a container.
+    /// Builds a `stead run` command for a job that runs `steps` in a container.
     pub(crate) fn run(&self, place: &Place, steps: &str) -> Command {
         let container = format!("container: {{image: '{IMAGE}', env: {{GREETING: hello}}}}");
         self.run_with(place, &container, steps)
     }
 
-    /// A job with this besides its steps.
+    /// Builds a `stead run` command for a job with `steps` and the additional YAML keys in `with`.
     pub(crate) fn run_with(&self, place: &Place, with: &str, steps: &str) -> Command {
         place.write("src/a.c", "the source\n");
         let job = format!("runs-on: ubuntu-latest\n    {with}\n    steps:\n      {steps}\n");
@@ -87,12 +90,13 @@ impl Engine {
         stead
     }
 
-    /// Containers that belong to this place's farm.
+    /// Lists the IDs of the containers created by runs in `place`.
     fn left(&self, place: &Place) -> String {
         self.listed(place, &["ps", "-aq"])
     }
 
-    /// Its containers are gone when a run ends; its networks go then, though nobody is left to ask.
+    /// Asserts that runs in `place` left no containers, and waits for their networks to be removed.
+    /// Networks may be removed after `stead` has exited.
     fn has_nothing_of(&self, place: &Place) {
         assert_eq!(self.left(place), "");
         let until = Instant::now() + WAIT;
@@ -141,7 +145,7 @@ fn a_container_ends_with_its_job() {
             assert_ne!(engine.left(&place), "");
             kill(pid, signal).unwrap();
         });
-        // Who was killed waits for nothing.
+        // Poll, because a killed `stead` process cannot wait for the container to be removed.
         let until = Instant::now() + WAIT;
         while !engine.left(&place).is_empty() {
             assert!(Instant::now() < until, "the container stays after {signal}");
@@ -154,7 +158,7 @@ fn an_image_that_nobody_has_is_the_pipelines_fault() {
     let Some(engine) = engine() else { return };
     let registry = TcpListener::bind("127.0.0.1:0").unwrap();
     let image = format!("127.0.0.1:{}/none:1", registry.local_addr().unwrap().port());
-    // Ends with the test's process.
+    // This thread runs until the test process exits.
     std::thread::spawn(move || registry.incoming().for_each(|asked| lack(asked.unwrap())));
     let place = Place::empty();
     let mut stead = engine.run(&place, "- run: 'true'");
@@ -183,7 +187,8 @@ fn services_are_ports_of_the_machine_or_names_in_the_jobs_network() {
     said.ended(0).said("a | hello");
     engine.has_nothing_of(&place);
 
-    // There no port of the machine is taken: this one is.
+    // Occupy the host port. A container job does not publish service ports, so only the job on the
+    // host fails.
     let taken = TcpListener::bind("0.0.0.0:0").unwrap();
     let port = format!("{}:80", taken.local_addr().unwrap().port());
     let with = format!("container: '{IMAGE}'\n    {}", service(&port));
@@ -215,7 +220,7 @@ fn an_image_may_stand_for_a_machine() {
     said.said("a | the image").said("a | db").said("a | as root: 1");
 }
 
-/// `STEADING_CONTAINER_JOBS` are as many jobs.
+/// Set `STEADING_CONTAINER_JOBS` to change the number of jobs, which defaults to 4.
 #[test]
 fn jobs_that_want_one_port_take_turns_at_it_unless_each_has_a_machine_of_its_own() {
     let Some(engine) = engine() else { return };
@@ -241,7 +246,7 @@ fn jobs_that_want_one_port_take_turns_at_it_unless_each_has_a_machine_of_its_own
     let said = run(&ask, &[]).said(&format!("Waiting for port {port}, which is in use by job"));
     assert_eq!(said.out.matches(" | db\n").count(), jobs, "{said}");
 
-    // None of them goes on before all have come.
+    // This listener is a barrier that responds only after all jobs have connected.
     let listener = TcpListener::bind("0.0.0.0:0").unwrap();
     let gate = listener.local_addr().unwrap().port();
     let all = std::thread::spawn(move || {
@@ -265,7 +270,8 @@ fn a_service_that_ends_fails_its_job_and_shows_why() {
     let db = format!(
         r#"{{"db":{{"image":"{IMAGE}","options":"--health-cmd false","command":"cat /none"}}}}"#
     );
-    // As workflows have services for some legs of a matrix alone.
+    // Define the services with an expression, as workflows do when only some matrix jobs need a
+    // service.
     let with = format!("services: ${{{{ fromJSON('{db}') }}}}");
     let steps = "- run: echo it never runs\n      - {if: failure(), run: echo it is told}";
     let said = Said::of(engine.run_with(&place, &with, steps).output().unwrap());
@@ -278,7 +284,7 @@ fn a_service_that_ends_fails_its_job_and_shows_why() {
     assert!(!said.out.contains("a | it never runs"), "{said}");
 }
 
-/// As on GitHub, where some tell a database its settings by that.
+/// GitHub allows this too, and some workflows rely on it to configure a database.
 #[test]
 fn steps_may_do_with_a_service_what_they_like() {
     let Some(engine) = engine() else { return };
@@ -298,7 +304,8 @@ fn steps_may_do_with_a_service_what_they_like() {
           docker run -d --name {name}-too --network ${{{{ job.container.network }}}} {IMAGE} sleep 1000 >/dev/null"
     );
     let said = Said::of(engine.run_with(&place, &with, &steps).output().unwrap()).ended(0);
-    // Both starts, to the step and behind the job.
+    // The service starts twice. Each start appears in the step's `docker logs` output and in the
+    // service log after the job.
     assert_eq!(said.out.matches("a | as process 1").count(), 4, "{said}");
     said.said("a | the image");
     engine.has_nothing_of(&place);
@@ -406,7 +413,8 @@ fn what_a_killed_agent_left_goes_with_the_next_one() {
     kill_when_begun(engine.run(&place, steps));
     let networks = || engine.listed(&place, &["network", "ls", "-q"]);
     assert_ne!(networks(), "", "nobody was there to remove it");
-    // By the next one in its folder, also where no job asks for the engine, and by one in another.
+    // The next agent removes the leftover network. Check an agent with the same data directory and
+    // no container job, then an agent with a different directory.
     let label = place.path().join("data/agent").canonicalize().unwrap();
     let wait = format!(
         "- run: while docker network ls -q --filter label=steading.agent={} | grep .; do :; done",
@@ -421,7 +429,7 @@ fn what_a_killed_agent_left_goes_with_the_next_one() {
     engine.has_nothing_of(&place);
 }
 
-/// What bears the project's name is made as `docker compose` makes it.
+/// The step labels its container with the Compose project name, as `docker compose` does.
 #[test]
 fn what_steps_start_beside_their_job_lives_as_long_as_that() {
     let Some(engine) = engine() else { return };
@@ -476,11 +484,11 @@ fn an_action_is_who_its_image_says() {
     said.said("uid=1234(app) gid=1235").said("a | the source");
 }
 
-/// Answers as a registry that has nothing.
+/// Responds to one request as a registry that has no images.
 fn lack(mut asked: TcpStream) {
     let mut request = String::new();
     if BufReader::new(&asked).read_line(&mut request).is_err() {
-        // It is tried with TLS first.
+        // The engine tries TLS first, and the handshake is not valid UTF-8.
         let _ = asked.write_all(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
         return;
     }

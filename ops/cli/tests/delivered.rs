@@ -1,5 +1,5 @@
-//! The whole way of the examples that build images: a service with databases, one that is patched,
-//! and one that is deployed to Kubernetes.
+//! End-to-end tests of the example projects that build images: a service with databases, an image
+//! that is scanned and patched, and a Kubernetes deployment.
 
 use std::process::{Command, Output};
 
@@ -7,7 +7,8 @@ use steading_capabilities::skip;
 
 use crate::support::{Place, Said, tool};
 
-/// Asks the engine that CI started, if it has these images.
+/// Returns a function that runs `docker` on the engine that CI provides. Returns `None` if the
+/// engine or any of `images` is missing.
 fn engine(images: &[&str]) -> Option<impl Fn(&[&str]) -> Output> {
     let host = format!("unix://{}", tool("STEADING_ENGINE", "engine")?.display());
     let docker = move |words: &[&str]| {
@@ -25,7 +26,7 @@ fn engine(images: &[&str]) -> Option<impl Fn(&[&str]) -> Output> {
     Some(docker)
 }
 
-/// Runs an example with actions of its own.
+/// Runs an example project with the local copies of its actions.
 fn run(example: &str, more: &[&str]) -> Said {
     let place = Place::example(example);
     let forge = place.publish();
@@ -69,7 +70,7 @@ fn a_service_is_tested_built_scanned_and_rolled_out_on_kubernetes() {
     cluster.args(["--secret", "GCP_SA_KEY", "--environment", "dev", "--actions", &place.publish()]);
     cluster.current_dir(place.path()).env("DOCKER_HOST", format!("unix://{}", socket.display()));
     let said = Said::of(cluster.output().unwrap());
-    // The copy is no repository, so it has no commit.
+    // The copied example is not a Git repository, so its commit SHA is all zeros.
     let image = format!("gcr.io/ryha-ai-production/master-orchestrator:{}", "0".repeat(40));
     docker(&["rmi", &image, "gcr.io/ryha-ai-production/master-orchestrator:latest"]);
     let said = said.ended(0).said("3 passed").said("packages lack a security fix");

@@ -1,4 +1,5 @@
-//! How much history a checkout has whose `fetch-depth` is not written out in the workflow.
+//! Tests how much history a checkout gets when `fetch-depth` is computed or set inside an action,
+//! or when the local clone is shallow.
 
 use std::process::Stdio;
 
@@ -49,17 +50,17 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
     git(&action, &["clone", "-q", "--bare", ".", &at("acme/setup")]);
     git(&place, &["clone", "-q", "--bare", ".", &at("acme/web")]);
     git(&place, &["remote", "add", "origin", &format!("file://{}", at("acme/web"))]);
-    // Jobs are to see the forge, in the machine's `/tmp`.
+    // `--host-env` lets jobs reach the forge in the host's `/tmp`.
     let more = ["--actions", &format!("*={}", at("")), "--host-env"];
     run(&place, "- uses: acme/setup@main", &more).said("commits=4 tags=[v1.0]");
-    // The run's own tag stays at its commit, where origin has it elsewhere.
+    // The run's tag stays on the run's commit even if the tag points elsewhere on `origin`.
     let steps = "- uses: acme/setup@main\n- run: test \"$(git tag --points-at HEAD)\" = v1.0";
     run(&place, steps, &[&more[..], &["--ref", "refs/tags/v1.0"]].concat()).said("commits=4");
-    // One that is at that commit keeps its annotation.
+    // A tag on `origin` that points to the run's commit keeps its annotation.
     git(&forge, &["-C", "acme/web", "tag", "--message=two", "v2", "HEAD"]);
     let steps = "- uses: acme/setup@main\n- run: test \"$(git describe)\" = v2";
     run(&place, steps, &[&more[..], &["--ref", "refs/tags/v2"]].concat());
-    // So does one that was made anew here.
+    // A tag that was recreated locally also keeps its annotation.
     git(&forge, &["-C", "acme/web", "tag", "--force", "--message=old", "v2", "HEAD~"]);
     git(&place, &["tag", "--message=new", "v2"]);
     run(&place, steps, &[&more[..], &["--ref", "refs/tags/v2"]].concat());
@@ -67,7 +68,8 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
     commit(&place, "not pushed");
     let said = run(&place, "- uses: acme/setup@main", &more);
     said.said("commits=1 tags=[]").said("has less history or fewer tags than requested");
-    // With the input in the workflow, the source has the history. The tags are `origin`'s.
+    // If the workflow itself sets `fetch-depth`, the source snapshot includes the history. The tags
+    // come from `origin`.
     let told = "- {uses: acme/setup@main, with: {fetch-depth: 0}}";
     run(&place, told, &more).said("commits=5 tags=[v1.0\n").said("| v2]");
 }
@@ -87,7 +89,8 @@ fn what_a_shallow_clone_lacks_is_fetched_or_warned_of() {
     with(0).said("commits=2").said("has less history or fewer tags than requested");
     let is_enough = |said: Said| assert!(!said.out.contains("less history"), "{said}");
     is_enough(with(2).said("commits=2"));
-    // Cut at the first commit, and in what is no part of it.
+    // Make the clone shallow only at the root commit and on an unrelated branch, so the history of
+    // `HEAD` is complete.
     git(&place, &["fetch", "-q", "--depth=4", &url]);
     git(&origin, &["checkout", "-q", "--orphan", "other"]);
     for subject in ["apart", "more"] {
@@ -159,7 +162,7 @@ fn run(place: &Place, steps: &str, more: &[&str]) -> Said {
 #[test]
 fn large_files_that_came_along_need_not_be_at_the_forge() {
     let place = repository();
-    // In the place of git-lfs 3.3, which marks a file that only points to its content with `-`.
+    // A fake of git-lfs 3.3, whose `ls-files` marks a pointer file without content with `-`.
     let program = "#!/bin/sh\ncase $1 in ls-files) echo \"4d7a214614 $MARK a - b.bin\";; pull) exit 2; esac\n";
     place.write("git-lfs", program);
     let steps = "- uses: actions/checkout@v6

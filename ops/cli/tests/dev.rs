@@ -1,4 +1,4 @@
-//! `stead dev`: a whole farm of processes over mTLS.
+//! Tests `stead dev`, which runs a complete farm as local processes connected over mTLS.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Lines};
@@ -14,19 +14,19 @@ use nix::unistd::{Pid, Uid};
 use rcgen::{CertificateParams, KeyPair, SanType};
 use steading_proto::tls::{Identity, is_over};
 
-/// How long a farm may take to start or to stop, before the test gives up.
+/// Timeout for the farm to start or stop.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Between two looks at something that is to come.
+/// Interval between attempts when polling for a condition.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
-/// Where a farm is kept that is told nothing else.
+/// The default data directory of `stead dev`.
 const FARM: &str = ".steading/dev";
 
 #[test]
 fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
     let place = Place::empty();
-    // Jobs run as users of their own where the test is run by root.
+    // When the test runs as root, jobs run as separate users that need access to this directory.
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o711)).unwrap();
     place.write(
         "ci.yml",
@@ -35,14 +35,14 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
     place.run(&["run", "ci.yml"]).ended(0);
     let mut farm = Dev::start(&place, 4);
     farm.submit(1);
-    // Both have a run of that number.
+    // Both the local state and the farm have a run 1, so the CLI notes which of them it uses.
     place.run(&["logs", "1"]).ended(0).said("note: using local runs");
     farm.asked(&["cluster", "status"]).said("3 voters").said("https://127.0.0.1:");
     farm.has_agents(&["agent-1", "agent-4"]);
     let address = farm.address("coordinator-1");
     place.run(&["runs", "--coordinator", &address]).ended(2).said("no client certificate for");
 
-    // Whoever is killed comes back, and nobody notices.
+    // Killed processes are restarted, and runs keep succeeding.
     for (run, name) in [(2, "coordinator-1"), (3, "coordinator-2"), (4, "agent-1")] {
         kill(farm.pid(name), Signal::SIGKILL).unwrap();
         farm.submit(run);
@@ -50,7 +50,7 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
     }
     farm.stop();
 
-    // It was switched off for days: nobody's certificate is good any more.
+    // Expire the certificates, as if the farm had been off for days.
     for name in ["identity", "agent-1/identity", "agent-2/identity", "coordinator-1/identity"] {
         let_end(&place.path().join(FARM).join(name));
     }
@@ -68,16 +68,16 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
 #[test]
 fn a_farm_that_is_told_to_stop_while_its_agents_start_stops() {
     let place = Place::empty();
-    // Jobs run as users of their own where the test is run by root.
+    // When the test runs as root, jobs run as separate users that need access to this directory.
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o711)).unwrap();
     let words = ["dev", "--coordinators", "1", "--slots", "1", "--agents", "6"];
     let mut process = place.stead(&words).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-    // As many as there are to be heard: the thread never waits.
+    // The channel holds both messages, so the thread never blocks.
     let (heard, hears) = mpsc::sync_channel(2);
     std::thread::spawn(move || {
         let first = lines.by_ref().map_while(Result::ok).any(|line| line.starts_with("agent-1 "));
-        // Nobody waits any more: the test has failed.
+        // Sending fails only if the test has already failed.
         let _ = heard.send(first);
         let _ = heard.send(lines.map_while(Result::ok).count() > 0);
     });
@@ -85,7 +85,7 @@ fn a_farm_that_is_told_to_stop_while_its_agents_start_stops() {
     kill(Pid::from_raw(i32::try_from(process.id()).unwrap()), Signal::SIGINT).unwrap();
     let ended = hears.recv_timeout(PATIENCE);
     if ended.is_err() {
-        // Whatever the test found: its parts end with it.
+        // Kill the farm even if the test fails. Its child processes exit with it.
         let _ = process.kill();
     }
     let status = process.wait().unwrap();
@@ -97,7 +97,7 @@ fn a_farm_that_is_told_to_stop_while_its_agents_start_stops() {
 #[test]
 fn a_farm_of_root_is_not_kept_where_its_jobs_cannot_get_to() {
     if !Uid::effective().is_root() {
-        // Only root runs jobs as users of their own.
+        // Jobs run as separate users only when the agent runs as root.
         return;
     }
     let place = Place::empty();
@@ -110,14 +110,14 @@ fn a_farm_of_root_is_not_kept_where_its_jobs_cannot_get_to() {
     said.said("--user self").said("chmod o+x");
 }
 
-/// A farm that runs.
+/// A running `stead dev` process.
 struct Dev<'a> {
     place: &'a Place,
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    /// What it said of each part when it started.
+    /// The startup line that `stead dev` printed for each process, keyed by process name.
     parts: BTreeMap<String, String>,
-    /// The words that it says to submit with.
+    /// Arguments of the `stead submit` command that `stead dev` printed.
     submit: Vec<String>,
 }
 
@@ -141,7 +141,7 @@ impl<'a> Dev<'a> {
         Self { place, process, lines, parts, submit }
     }
 
-    /// Submits with the words that were printed.
+    /// Submits a run with the printed command and asserts that the run succeeds with the ID `run`.
     fn submit(&self, run: u32) {
         let words: Vec<&str> = self.submit.iter().map(String::as_str).collect();
         let said = self.place.run(&[&words[..], &["ci.yml"]].concat()).ended(0);
@@ -153,7 +153,8 @@ impl<'a> Dev<'a> {
         self.place.run(&[words, &["--context", &context]].concat()).ended(0)
     }
 
-    /// They start after the line is printed that says how to submit.
+    /// Waits until the named agents have registered. Agents start after the submit command is
+    /// printed.
     fn has_agents(&self, names: &[&str]) {
         let begun = Instant::now();
         loop {
@@ -189,13 +190,13 @@ impl<'a> Dev<'a> {
 
 impl Drop for Dev<'_> {
     fn drop(&mut self) {
-        // Whatever the test found: its parts end with it.
+        // Kill the farm even if the test fails. Its child processes exit with it.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 }
 
-/// Makes the certificate in this folder one that is over.
+/// Replaces the certificate in `dir` with an expired certificate.
 fn let_end(dir: &Path) {
     let id = Identity::load(dir).unwrap().current().certified.id.to_string();
     let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join("key.pem")).unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! What `stead doctor` says of a machine.
+//! Tests the report that `stead doctor` prints about the machine.
 
 use crate::support::Place;
 

@@ -1,4 +1,5 @@
-//! As in `lost.rs`, when the engine itself is lost: each test has one of its own.
+//! Tests that container jobs recover when the container engine crashes. Each test starts its own
+//! engine.
 
 use std::fs;
 use std::fs::File;
@@ -21,7 +22,7 @@ fn the_engine_is_killed() {
     let others = Others::make(&engine);
     let mut farm = Farm::new(&engine);
     daemon.die();
-    // No job is tried in vain meanwhile.
+    // The agents stop accepting jobs while the engine is down, so no attempt is wasted.
     let until = Instant::now() + ELSEWHERE;
     while !farm.status().contains("not accepting jobs: no container engine is reachable") {
         assert!(Instant::now() < until, "{}", farm.status());
@@ -61,7 +62,8 @@ fn a_job_on_the_machine_that_fails_is_told_that_its_services_went_with_their_eng
     let services = format!(
         "services: {{db: {{image: '{IMAGE}', command: sleep 1000}}}}\n    timeout-minutes: 1.5"
     );
-    // Jobs have temporary folders of their own, and who starts an engine is root.
+    // Use `/var/lib` because jobs have private temporary directories. This test needs root anyway
+    // to start an engine.
     let shared = tempfile::tempdir_in("/var/lib").unwrap();
     let go = shared.path().join("go");
     let step =
@@ -76,7 +78,8 @@ fn a_job_on_the_machine_that_fails_is_told_that_its_services_went_with_their_eng
     said.ended(1).said("the container engine that runs the job's services was restarted");
 }
 
-/// An engine in a network of its own, for two in one disturb each other.
+/// A container engine in its own network namespace, because two engines in one namespace interfere
+/// with each other.
 struct Daemon {
     place: Place,
     program: PathBuf,
@@ -100,7 +103,8 @@ impl Daemon {
     fn die(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
-        // Where nobody reaps its child, it would take that for one that runs.
+        // If nothing reaps the old containerd process, the restarted engine would assume that
+        // containerd is still running.
         let _ = fs::remove_file(self.place.path().join("exec/containerd/containerd.pid"));
     }
 
@@ -123,7 +127,7 @@ impl Drop for Daemon {
     fn drop(&mut self) {
         let _ = kill(Pid::from_raw(i32::try_from(self.process.id()).unwrap()), Signal::SIGTERM);
         let _ = self.process.wait();
-        // One that was killed leaves its folder mounted on itself.
+        // A killed engine leaves its data directory bind-mounted onto itself.
         let _ = steading_cas::detach_below(self.place.path());
     }
 }
@@ -136,7 +140,7 @@ fn begin(program: &Path, place: &Place) -> Child {
     daemon.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
 }
 
-/// Kills the processes of which this file in `/proc` has the text.
+/// Kills every process whose `/proc/PID/<file>` contains `text`.
 fn kill_all(file: &str, text: &str) {
     for process in fs::read_dir("/proc").unwrap().flatten() {
         let said = fs::read_to_string(process.path().join(file)).unwrap_or_default();

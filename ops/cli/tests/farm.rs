@@ -1,4 +1,5 @@
-//! `stead coordinator`, `stead agent` and `stead submit` as processes of their own.
+//! Tests a farm in which `stead coordinator`, `stead agent` and `stead submit` run as separate
+//! processes.
 
 mod bucket;
 mod capacity;
@@ -63,7 +64,8 @@ fn a_repository_goes_along_with_its_source() {
         said.ended(0).said("a | v1-1-g").said("a | 2");
         git("add new");
     }
-    // As a CI server cleans its checkout: the second commit is a pack beside that of the first.
+    // Clean the checkout between submissions, as a CI server does. The second commit is sent as an
+    // additional pack next to the first.
     let kept = Place::empty();
     place.replace(
         "p.yml",
@@ -104,7 +106,8 @@ fn who_follows_a_runs_logs_gets_those_of_jobs_that_are_planned_later() {
     assert!(Vec::from_iter(lines).contains(&"behind it".to_owned()));
     assert!(of_all.wait().unwrap().success());
     Said::of(of_b.wait_with_output().unwrap()).ended(0).said("\nbehind it");
-    // What is to do next means this farm, whatever else ran here.
+    // Suggested commands name this farm explicitly, regardless of other runs made from this
+    // directory.
     for verb in [&["runs"][..], &["explain", "1"]] {
         let said = place.run(&[verb, &["--json"], &at[..]].concat()).ended(0);
         said.said("\"stead logs --coordinator ");
@@ -122,7 +125,7 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
         .run(&["runs", "--data-dir", "."])
         .ended(2)
         .said("is not a state directory of `stead run`");
-    // Its agent has the folder once it has run a job.
+    // Run a job to make sure that the farm's agent has locked its data directory.
     let source = Place::empty();
     source.write("p.yml", "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}");
     source.run(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]).ended(0);
@@ -132,7 +135,8 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
     said.ended(3).said("another agent is using this data directory");
 }
 
-/// Backups go elsewhere, because a write in progress would re-create the moved directory.
+/// Coordinator options for an object store that a test can move away. Backups go elsewhere, because
+/// a write in progress would re-create the moved directory.
 const MOVABLE_STORE: [&str; 4] = ["--object-store", "store", "--backup-store", "."];
 
 #[test]
@@ -142,7 +146,7 @@ fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
     place.write("p.yml", "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [run: 'true']}}");
     let at = ["--coordinator", &farm.endpoint.clone()];
     let run = |words: &[&str]| place.run(&[words, &at[..]].concat()).ended(0);
-    // Its agent is known once it has run a job.
+    // Run a job to make sure that the agent has registered.
     run(&["submit", "p.yml", "--wait"]);
     let agent = run(&["agents", "--json"]).json()["name"].as_str().unwrap().to_owned();
     run(&["agent", "cordon", &agent]);
@@ -150,7 +154,8 @@ fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
     let (lines, both) = std::io::pipe().unwrap();
     let mut waits = submit.stdout(both.try_clone().unwrap()).stderr(both).spawn().unwrap();
     drop(submit);
-    // A line that never comes fails the story, and leaves nothing behind.
+    // A watchdog kills the client, so a missing output line fails the test without leaving a
+    // process behind.
     let ((over, ends), pid) =
         (std::sync::mpsc::sync_channel::<()>(0), Pid::from_raw(waits.id().cast_signed()));
     let ender = std::thread::spawn(move || {
@@ -188,7 +193,7 @@ fn what_is_in_a_store_that_is_away_is_not_called_lost() {
     );
     let at = ["--coordinator", &farm.endpoint.clone()];
     place.run(&[&["submit", "p.yml", "--wait"], &at[..]].concat()).ended(0);
-    // As another coordinator, which has no copies.
+    // Delete the local copies to simulate a different coordinator.
     farm.kill_coordinator();
     let dir = farm.place.path().to_owned();
     for copies in ["coordinator/cas", "coordinator/logs"] {
@@ -289,7 +294,7 @@ fn a_source_that_rotted_is_the_farms_fault_and_another_submission_mends_it() {
     run(&["submit", "p.yml", "--wait"]).ended(1).said(text);
 }
 
-/// The file below a folder of blobs that holds this.
+/// Finds the blob file under `blobs` whose content is `text`.
 fn blob_of(blobs: &Path, text: &str) -> Option<PathBuf> {
     let files = std::fs::read_dir(blobs).unwrap().flatten();
     let mut files = files.flat_map(|folder| std::fs::read_dir(folder.path()).unwrap().flatten());
@@ -321,7 +326,7 @@ fn who_is_ended_while_the_farm_is_away_leaves_and_says_that_the_run_may_go_on() 
 fn who_waits_for_a_run_that_is_being_cancelled_leaves_at_once() {
     let farm = Farm::start();
     let place = Place::empty();
-    // It ends when it is killed.
+    // The step ignores SIGINT and SIGTERM, so only SIGKILL stops it.
     let steps = "trap '' INT TERM; echo ready; while true; do read -t 1 < /dev/zero; done";
     let job = format!("{{runs-on: ubuntu-latest, steps: [{{run: \"{steps}\"}}]}}");
     place.write("p.yml", format!("on: push\njobs: {{a: {job}}}\n"));
@@ -398,14 +403,14 @@ fn an_agent_that_is_removed_ends_and_says_why() {
     let words = ["agent", "--data-dir", "gone", "--name", "gone", "--user", "self"];
     let mut agent = farm.place.stead(&[&words[..], &at].concat());
     let agent = agent.stderr(Stdio::piped()).spawn().unwrap();
-    // Refused until it is known.
+    // Retry, because the removal fails until the agent has registered.
     while farm.place.run(&[&["agent", "remove", "gone"], &at[..]].concat()).code != Some(0) {}
     let said = Said::of(agent.wait_with_output().unwrap());
     assert_ne!(said.code, Some(0));
     said.said("the agent was removed");
 }
 
-/// A coordinator and an agent, in a folder of their own.
+/// A coordinator process and an agent process in a temporary directory.
 pub(crate) struct Farm {
     place: Place,
     pub(crate) endpoint: String,
@@ -418,7 +423,7 @@ impl Farm {
         Self::with(&[])
     }
 
-    /// `more`: what its coordinator is told.
+    /// Starts a farm and passes `more` to the coordinator as extra arguments.
     fn with(more: &[&str]) -> Self {
         let place = Place::empty();
         let endpoint = format!("unix:{}/s", place.path().display());
@@ -446,7 +451,7 @@ impl Drop for Farm {
     fn drop(&mut self) {
         for child in [&mut self.agent, &mut self.coordinator] {
             let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
-            // Whatever the test found: the process must not outlive it.
+            // Stop the process even if the test fails.
             let _ = kill(pid, Signal::SIGTERM);
             let _ = child.wait();
         }

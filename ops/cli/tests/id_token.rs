@@ -1,4 +1,5 @@
-//! Who can ask for identity tokens. `stead run` has no issuer, and says so to whoever gets through.
+//! Tests which steps can request OIDC identity tokens. `stead run` has no issuer, so an authorized
+//! request is recognized by the error that tokens are not enabled.
 
 use crate::containers::engine;
 use crate::support::{Place, Said, tool};

@@ -1,4 +1,5 @@
-//! Tokens, certificates and contexts, with processes of their own.
+//! Tests join tokens, certificates and context files with real coordinator, agent and client
+//! processes.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .ended(2)
         .said("no client certificate for");
 
-    // Somebody on the machine makes the first admin.
+    // Create the first admin through the coordinator's local admin socket.
     let token = farm.token(&["--role", "admin", "--name", "root"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];
     place.run(&[&login[..], &["--context", "admin.json"]].concat()).ended(0).said("/admin/root");
@@ -33,7 +34,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .ended(0)
         .said("USES LEFT")
         .said("root");
-    // Who says nowhere where the context is need not say it again either.
+    // After a login to the default context file, later commands need no `--context`.
     place.run(&["status"]).ended(2).said("`stead login`");
     let token = farm.token(&["--role", "admin", "--name", "eve"]);
     place.run(&["login", "--token", &token, "--coordinator", &farm.endpoint]).ended(0);
@@ -46,7 +47,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&["runs"]).ended(0);
     place.run(&["runs", "--coordinator", &farm.endpoint]).ended(0);
 
-    // An agent joins once, and starts again without the token.
+    // An agent needs the token only for its first start.
     let token = farm.token(&["--role", "agent"]);
     let slip = ["login", "--token", &token, "--coordinator", &farm.endpoint, "--name", "eve"];
     place.run(&slip).ended(2).said("this join token is for `stead agent --join`");
@@ -81,7 +82,8 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .said("admin:eve")
         .said("admin:root");
     place.run(&["cancel", "run-2"]).ended(0);
-    // By another way the runs may be others, of the same numbers.
+    // A different endpoint may belong to a farm with other runs of the same numbers, so the CLI
+    // notes where the latest run went.
     place.run(&["submit", "work/ci.yml", "--wait", "--coordinator", &farm.socket]).ended(0);
     let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
     Said::of(runs).ended(0).said("the latest run was submitted to unix:");
@@ -96,7 +98,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let _second = Running(place.stead(&named).spawn().unwrap());
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
 
-    // A client may submit, and no more than that.
+    // A client may submit runs but may not use admin commands.
     let token = farm.token(&["--role", "client"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];
     let login = [&login[..], &["--context", "ada.json"]].concat();
@@ -109,7 +111,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .ended(2)
         .said("it requires the admin role");
 
-    // Eve is an admin, and would stay one.
+    // Eve is an admin, so denying `client/eve` would not revoke her access.
     place.run(&["deny", "client/eve"]).ended(2).said("--force");
     place.run(&["allow", "client/eve"]).ended(2);
     place.run(&["token", "revoke", "none"]).ended(2).said("join token `none` not found");
@@ -140,7 +142,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&["allow", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(0).said("run-1");
 
-    // A wrong file or store is the caller's mistake.
+    // An invalid file or object store is a usage error (exit code 2).
     place
         .run(&[&login[..5], &["--context", "ada.json/x.json"]].concat())
         .ended(2)
@@ -174,14 +176,14 @@ fn a_login_goes_where_the_environment_says_and_leaves_the_one_beside_it_alone() 
         let words = ["login", "--token", &token, "--name", name, "--coordinator", &farm.endpoint];
         Said::of(place.stead(&words).env("STEADING_CONTEXT", context).output().unwrap())
     };
-    // That uses the token up no more than it writes anything.
+    // A rejected login writes nothing and does not use up the token.
     login("ada", "first").ended(2).said("is a directory");
     login("ada", "farm.ada").ended(0);
     assert!(!login("eve", "farm.eve").ended(0).to_string().contains("replaced"));
     login("eve", "farm.ada.json").ended(2).said("may belong to another context file");
     login("ada", "farm.ada").ended(2).said("points to an existing context file");
     let again = ["login", "--token", &token, "--name", "ada", "--coordinator", &farm.endpoint];
-    // As after a login that was cut off.
+    // Delete the context file to simulate an interrupted login.
     std::fs::remove_file(place.path().join("farm.ada")).unwrap();
     let said = place.run(&[&again[..], &["--context", "farm.ada"]].concat()).ended(0);
     said.said("replaced the login of `ada` but reused its private key");
@@ -236,7 +238,8 @@ fn who_was_away_for_a_weekend_is_let_in_again() {
     place.run(&["runs"]).ended(0);
     assert!(!is_over(&Identity::load(&identity).unwrap()), "it has a new one");
 
-    // Who is not wanted any more is not let in so, nor whose name another key has.
+    // An expired certificate is not renewed if the identity is denied or its name now belongs to
+    // another key.
     farm.let_end(&identity);
     place.run(&["deny", &ada, "--coordinator", &farm.socket]).ended(0);
     place.run(&["runs"]).ended(2).said("access for this identity was revoked");
@@ -274,7 +277,7 @@ fn an_expired_certificate_is_not_blamed_while_the_farm_is_down() {
     farm.place.run(&["login", "--token", &token, "--coordinator", &farm.endpoint]).ended(0);
     farm.let_end(&farm.place.path().join("config/steading/context.identity"));
     farm.coordinators.clear();
-    // One that is not tried again.
+    // Use a command that the CLI does not retry.
     let said = farm
         .place
         .run(&["issuer", "remove", "ci"])
@@ -299,7 +302,7 @@ fn coordinators_join_by_token_and_any_of_them_lets_others_in() {
     while !voters().contains(": 3 voters") {
         assert!(Instant::now() < deadline, "{}", voters());
     }
-    // Neither of these leads: they pass on, or say who does.
+    // Log in through the two followers, which forward the request or redirect to the leader.
     let token = farm.token(&["--role", "admin", "--name", "root"]);
     let others = joined.join(",");
     let login = ["login", "--token", &token, "--coordinator", &others, "--context", "c.json"];
@@ -315,7 +318,8 @@ fn coordinators_join_by_token_and_any_of_them_lets_others_in() {
     let context = std::fs::read_to_string(farm.place.path().join("c.json")).unwrap();
     assert!(joined.iter().all(|it| context.contains(it)), "it learns by asking: {context}");
 
-    // With a new certificate a context learns who has come and gone, and keeps other names.
+    // Renewing the certificate updates the context file with added and removed coordinators. Other
+    // addresses, such as a load balancer, are kept.
     let (path, balancer) = (farm.place.path().join("c.json"), "https://127.0.0.1:1");
     let old =
         serde_json::json!({"coordinators": [joined[1], first, balancer], "identity": "c.identity"});
@@ -342,7 +346,7 @@ fn a_coordinator_that_waits_for_others_stops_when_it_is_told_to() {
     assert!(lines.any(|line| line.contains("not admitted to the cluster yet")), "it does not wait");
     let pid = Pid::from_raw(i32::try_from(process.0.id()).unwrap());
     kill(pid, Signal::SIGTERM).unwrap();
-    // At once, without another word about the others.
+    // The coordinator exits immediately, without another message about its peers.
     assert!(
         !lines.any(|line| line.contains("cannot reach any coordinator of the cluster")),
         "it waits on"
@@ -351,14 +355,14 @@ fn a_coordinator_that_waits_for_others_stops_when_it_is_told_to() {
     assert!(!place.path().join("s").exists(), "its socket is left");
 }
 
-/// How long the group may take to grow, before the test gives up.
+/// Timeout for new coordinators to become voters.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Ends with the test.
+/// A child process that is terminated on drop.
 pub(crate) struct Running(pub(crate) Child);
 
 impl Running {
-    /// The exit code of one that ends by itself.
+    /// Waits for the process to exit and returns its exit code.
     fn status(mut self) -> Option<i32> {
         self.0.wait().unwrap().code()
     }
@@ -366,7 +370,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Whatever the test found: the process must not outlive it.
+        // Stop the process even if the test fails.
         if let Ok(None) = self.0.try_wait() {
             let pid = Pid::from_raw(i32::try_from(self.0.id()).unwrap());
             let _ = kill(pid, Signal::SIGTERM);
@@ -375,7 +379,7 @@ impl Drop for Running {
     }
 }
 
-/// A coordinator that listens for members, in a folder of its own.
+/// Coordinator processes that listen over mTLS and share a temporary directory.
 pub(crate) struct Farm {
     pub(crate) coordinators: Vec<Running>,
     pub(crate) place: Place,
@@ -392,7 +396,7 @@ impl Farm {
         farm
     }
 
-    /// Starts a coordinator. Where it listens for members, and for admins.
+    /// Starts a coordinator, and returns its mTLS endpoint and its admin socket.
     pub(crate) fn listen(&mut self, name: &str, words: &[&str]) -> (String, String) {
         let listen = ["coordinator", "--data-dir", name, "--listen", "https://127.0.0.1:0"];
         let shared = ["--object-store", "blobs"];
@@ -413,7 +417,7 @@ impl Farm {
         (endpoint, socket)
     }
 
-    /// Makes a member's certificate one that was over two days ago.
+    /// Replaces the certificate in `dir` with a certificate that expired two days ago.
     fn let_end(&self, dir: &Path) {
         let read = |path: PathBuf| std::fs::read_to_string(path).unwrap();
         let ca = self.place.path().join("first/ca");
@@ -432,14 +436,15 @@ impl Farm {
         assert!(is_over(&Identity::load(dir).unwrap()));
     }
 
-    /// A token that somebody on the machine makes.
+    /// Creates a join token through the admin socket.
     pub(crate) fn token(&self, words: &[&str]) -> String {
         let create = [&["token", "create", "--coordinator", &self.socket][..], words].concat();
         self.place.run(&create).ended(0).out.trim().to_owned()
     }
 }
 
-/// As a StatefulSet, a group of instances or three units of one template start them.
+/// The coordinators have identical options, as in a StatefulSet, an instance group or a systemd
+/// template unit.
 #[test]
 fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_comes_back() {
     let place = Place::empty();
@@ -462,7 +467,8 @@ fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_
         let until = Instant::now() + Duration::from_secs(120);
         loop {
             let status = place.run(&["cluster", "status", "--coordinator", &at]);
-            // Meanwhile two majorities are wanted, and the founder is all of the first.
+            // Wait for the membership change to finish. Until then, the cluster needs both the old
+            // and the new majority, and the old majority is the founder alone.
             if is_whole(&status.out) && !status.out.contains("being changed") {
                 return;
             }
@@ -470,11 +476,13 @@ fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_
         }
     };
     ask(0, &|status| status.contains("3 voters"));
-    // Whoever founded it, the others are of the same farm.
+    // Wipe coordinator 1. The others belong to the same farm, regardless of which coordinator
+    // founded it.
     all[1].0.kill().unwrap();
     all[1].0.wait().unwrap();
     std::fs::remove_dir_all(place.path().join("1")).unwrap();
-    // As where it was the founder, and had not told of the others yet.
+    // List only coordinator 1 in the discovery record, as if it had founded the cluster and not yet
+    // published the other members.
     let way_in = std::fs::read(place.path().join("store/discovery/way-in")).unwrap();
     let mut way_in: serde_json::Value = serde_json::from_slice(&way_in).unwrap();
     way_in["endpoints"] = serde_json::json!([addresses[1]]);
@@ -483,7 +491,7 @@ fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_
     all[1] = listen("1", &addresses[1]);
     let votes = |line: &str| line.starts_with("4 ") && line.contains(" voter ");
     ask(0, &|status| !status.contains(" leaving ") && status.lines().any(votes));
-    // Another one may be lost now.
+    // The cluster can tolerate another failure again.
     all[2].0.kill().unwrap();
     let token = ["token", "create", "--role", "agent", "--coordinator"];
     let at = format!("unix:{}/0/admin.sock", place.path().display());

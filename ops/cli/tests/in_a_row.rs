@@ -1,4 +1,5 @@
-//! Short jobs, one after the other in one slot: they use the same folders and files again, and find nothing of each other.
+//! Tests short jobs that run consecutively in one slot. The jobs reuse the same directories and
+//! files but must not see each other's state.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ fn run(place: &Place, legs: usize, steps: &[&str]) -> Said {
     Said::of(command(place, &format!("{{it: {}}}", job(legs, steps))).output().unwrap())
 }
 
-/// So many legs of these steps.
+/// Builds a matrix job that runs `steps` in each of `legs` combinations.
 fn job(legs: usize, steps: &[&str]) -> serde_json::Value {
     let steps = Vec::from_iter(steps.iter().map(|step| serde_json::json!({"run": step})));
     serde_json::json!({
@@ -43,7 +44,7 @@ fn a_steps_files_are_as_new_whatever_the_step_or_job_before_did_to_its_own() {
         "echo a=b >$GITHUB_OUTPUT; echo text >$GITHUB_STEP_SUMMARY",
     ];
     let steps = harms.map(|harm| format!("{are_new}; {harm}"));
-    // Each of them is once the last of a job.
+    // Let each of the steps be the job's last step once.
     for last in 1..=steps.len() {
         run(&Place::empty(), 2, &Vec::from_iter(steps[..last].iter().map(String::as_str))).ended(0);
     }
@@ -105,7 +106,7 @@ fn behind_a_long_job_only_three_have_leases_though_short_ones_came_before() {
     let mut explained = String::new();
     let told = |said: &str| said.matches("the only matching agent is busy").count();
     let ask = || {
-        // The end of a short one may be on its way, or the lease that follows it.
+        // Poll, because a short job's result or the next lease may still be in flight.
         let began = Instant::now();
         while told(&explained) != 6 && began.elapsed() < Duration::from_secs(60) {
             explained = place.run(&["explain", "--data-dir", "data"]).out;

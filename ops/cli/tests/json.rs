@@ -1,4 +1,5 @@
-//! What scripts get: the fields that the page on `--json` names, and commands that can be run.
+//! Tests that `--json` output has exactly the documented fields, and that the commands it suggests
+//! can be run.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -33,7 +34,7 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
         let words = format!("{words} --json --coordinator {}", farm.endpoint);
         lines(&place.run(&Vec::from_iter(words.split(' '))).ended(code))
     };
-    // No folder can be there, and the run is told all the same.
+    // The artifact directory cannot be created, but the command still prints the run.
     let [run] = &ask("submit p.yml --wait --artifacts p.yml/out", 2)[..] else { panic!() };
     is_as_told(run, "`run`, `submit --wait`, `watch`");
     let step = json!([{"step": 3, "name": "compile", "message": "exit code 4"}]);
@@ -104,7 +105,7 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     let (farm, place) = (Farm::start(), Place::empty());
     let at = ["--coordinator", &farm.endpoint];
     let run = |words: &str| place.run(&Vec::from_iter(words.split(' ').chain(at))).ended(0);
-    // So that the agent is there.
+    // Run a job to make sure that the agent has registered.
     place.write("p.yml", "on: push\njobs: {a: {runs-on: self-hosted, steps: [run: 'true']}}");
     run("submit p.yml --wait");
     let backup = run("backup kept --include-keys --json").json();
@@ -133,7 +134,7 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     run("deny serial:ab --force --reason left");
     let denied = run("deny --list --json").json();
     is_as_told(&denied, "`deny --list`");
-    // Without TLS the cluster has no name.
+    // A cluster without TLS has no name, so the subject is reported without a cluster prefix.
     let check = |words: &str, name: &str, done: &str| {
         let said = run(&format!("{words} --json")).json();
         is_as_told(&said, "Simple commands");
@@ -310,7 +311,7 @@ fn lines(said: &Said) -> Vec<Value> {
     said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// Runs a command that was offered, as a shell would.
+/// Runs a suggested command through a shell.
 fn pasted(place: &Place, command: &Value) -> Said {
     let (stead, mut shell) = (place.stead(&[]), Command::new("sh"));
     let script = command.as_str().unwrap().replacen("stead", "\"$0\"", 1);
@@ -324,7 +325,7 @@ fn pasted(place: &Place, command: &Value) -> Said {
     Said::of(shell.output().unwrap())
 }
 
-/// The object has the fields of the table below that heading, and no others.
+/// Asserts that `object` has exactly the fields listed under `heading` in the JSON reference page.
 #[track_caller]
 fn is_as_told(object: &Value, heading: &str) {
     let (_, below) = PAGE.split_once(&format!("## {heading}\n")).unwrap();
@@ -337,7 +338,7 @@ fn is_as_told(object: &Value, heading: &str) {
 #[test]
 fn no_number_of_warnings_hides_an_error() {
     let place = Place::empty();
-    // More than a step, a job and a run keep.
+    // Emit more warnings than the annotation limits of a step, a job and a run.
     let warns = "{run: 'seq -f ::warning::%g 101'},".repeat(11);
     let fails = "{run: 'seq -f ::warning::%g 101; echo ::error::the cause'}";
     let (a, b) = (format!("steps: [{warns}]"), format!("needs: a, steps: [{warns} {fails}]"));

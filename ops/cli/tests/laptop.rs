@@ -1,4 +1,4 @@
-//! `stead run` on a person's own machine.
+//! Tests how `stead run` isolates jobs from the user's machine and from each other.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt as _;
@@ -57,7 +57,8 @@ fn a_step_that_a_real_time_signal_ends_has_failed() {
     let place = Place::empty();
     write(&place, "kill -35 $$");
     place.run(&["run", "p.yml"]).ended(1).said("killed by signal 35");
-    // The sandbox ends as a shell says it; an orphan's end is nobody's business.
+    // The sandbox reports a signal as a shell does (128 + signal). A signal that kills an orphaned
+    // process is ignored.
     let script = "(sh -c 'kill -35 $$' &) | cat; kill -35 $$";
     write(&place, &format!("{script}\n        x-steading: {{cache: {{inputs: [p.yml]}}}}"));
     let said = place.run(&["run", "p.yml"]).ended(1);
@@ -76,7 +77,7 @@ fn the_folders_of_a_job_that_failed_are_kept_for_who_asks() {
     place.run(&["retry"]).ended(1).said("to open a shell in the workspace of `a`, run: ");
     let (_, enter) =
         said.out.split_once("to open a shell in the workspace of `a`, run: ").expect("it says so");
-    // The next job of that place does not take them.
+    // A later run in the same directory does not reuse the kept directories.
     place.run(&["run", "p.yml"]).ended(1);
     let mut shell = Command::new(enter.lines().next().unwrap());
     shell.env("SHELL", "/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -101,11 +102,12 @@ fn a_step_changes_the_machine_only_if_it_may() {
     if !nix::unistd::geteuid().is_root() {
         return skip("root", "only root can run a command as another user");
     }
-    // Where everybody gets to it.
+    // Copy the binary to a directory that every user can access.
     let place = Place::empty();
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o777)).unwrap();
     let program = place.path().join("stead");
-    // Not by this process: what another story forks meanwhile would have it open for writing, and it could not be run.
+    // Copy with `cp`. If this process wrote the file, a child forked by another test could inherit
+    // the open descriptor and make execution fail.
     let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_stead")).arg(&program).status();
     assert!(copied.unwrap().success());
     write(&place, "sudo echo did it");
@@ -121,7 +123,7 @@ fn a_step_changes_the_machine_only_if_it_may() {
     };
     run("one", &[]).ended(1).said("pass --sudo to allow it");
     run("two", &["--sudo"]).ended(0).said("| did it");
-    // ssh and Java do not ask HOME.
+    // ssh and Java read the home directory from the user database, not from `HOME`.
     write(&place, "eval \"[ ~$(id -un) = $HOME ]\" && echo at home");
     run("three", &[]).ended(0).said("| at home");
 }
@@ -156,7 +158,7 @@ fn jobs_begin_in_the_order_in_which_they_are_written() {
     let said = place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).ended(0);
     let legs = said.out.lines().filter_map(|line| line.split_once("| leg ")?.1.split_once(' '));
     let mut legs: Vec<(&str, &str)> = legs.collect();
-    // The log of one may be shown before that of another.
+    // Sort by timestamp, because job logs may be printed out of order.
     legs.sort_unstable();
     let legs: Vec<&str> = legs.into_iter().map(|(_, leg)| leg).collect();
     assert_eq!(legs, ["1", "2", "3", "4", "5", "6"], "{said}");
@@ -166,7 +168,7 @@ fn jobs_begin_in_the_order_in_which_they_are_written() {
 fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before() {
     let place = Place::empty();
     let own = place.path().canonicalize().unwrap().join(".steading/state/agent/work/0");
-    // The second one spoils the way to them.
+    // The second job restricts the permissions of the parent directory.
     let run = format!(
         "test -d {0}/w; test ! -e {0}/../left; touch {0}/../left; [ $N != 2 ] || chmod 700 {0}/..",
         own.display()
@@ -187,7 +189,7 @@ fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before
 fn a_cache_is_restored_where_the_job_has_its_home() {
     let place = Place::empty();
     let mut jobs = String::new();
-    // Who says `sudo` sees the machine's own paths.
+    // A job whose script mentions `sudo` sees the host's real paths.
     for (job, saver, other) in
         [("a", "", ""), ("b", "a", "sudo true"), ("c", "", "sudo true"), ("d", "c", "")]
     {
@@ -211,7 +213,7 @@ fn a_cache_is_restored_where_the_job_has_its_home() {
 #[test]
 fn jobs_find_the_same_paths_and_nothing_of_each_other() {
     let place = Place::empty();
-    // What the person has beside the state is not the job's.
+    // Jobs must not see the user's files next to the state directory.
     place.write("src/node_modules/left", "");
     let save = "{uses: actions/cache/save@v5, with: {key: k, path: '${{ github.workspace }}/dep'}}";
     let restore = "{uses: actions/cache/restore@v5, with: {key: k, path: '${{ github.workspace }}/dep', \
@@ -239,7 +241,8 @@ jobs:
     place.run(&["run", "src/ci.yml", "--source", "src", "--slots", "2"]).ended(0);
 }
 
-/// What runs its arguments where they may mount; none where this machine does not let them.
+/// Returns a command that runs its arguments in new user and mount namespaces, or `None` if the
+/// machine does not allow this.
 fn with_own_mounts() -> Option<Command> {
     let unshare = || {
         let mut command = Command::new("unshare");
@@ -254,7 +257,7 @@ fn write(place: &Place, script: &str) {
     place.write("p.yml", format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    {steps}"));
 }
 
-/// The next job may get the same namespaces, as long as nobody made something there.
+/// A job may reuse the previous job's namespaces only if the previous job created no files in them.
 #[test]
 fn a_job_finds_nothing_of_the_one_before_beside_its_own_folders() {
     let place = Place::empty();
@@ -267,7 +270,7 @@ jobs:
       - run: ls /runner; test $((${{ matrix.leg }} % 2)) = 0 || mkdir /runner/mine
 ";
     place.write("ci.yml", pipeline);
-    // Not below `/tmp`, of which each job has its own.
+    // Keep the data directory outside `/tmp`, because each job has a private `/tmp`.
     let data = crate::support::seen_by_jobs();
     let data = data.path().to_str().unwrap();
     let said = place.run(&["run", "ci.yml", "--verbose", "--data-dir", data]).ended(0);
@@ -277,7 +280,7 @@ jobs:
 #[test]
 fn the_tools_are_read_while_the_steps_before_a_cached_one_run() {
     let place = Place::empty();
-    // It never comes to the cached one.
+    // The job fails before it reaches the cached step.
     let pipeline = r#"on: push
 jobs:
   a:
@@ -304,7 +307,8 @@ fn a_state_that_cannot_be_opened_leaves_no_agent_behind() {
     assert!(!place.path().join("data/agent/work/RUNNING").exists(), "{said}");
 }
 
-/// It only looks: where this fails, to empty such a folder would empty the machine.
+/// The test only lists the directory. If the host's root were mounted there, emptying the directory
+/// would wipe the machine.
 #[test]
 fn the_machine_is_not_below_a_jobs_tmp_nor_below_its_state() {
     let place = Place::empty();

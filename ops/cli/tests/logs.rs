@@ -1,4 +1,5 @@
-//! `stead logs` and its like: of jobs that have not begun, of those that a call has, and for slow readers.
+//! Tests `stead logs` and related commands with queued jobs, reusable workflows, matrices and slow
+//! readers.
 
 use std::io::Read as _;
 use std::process::{Child, Stdio};
@@ -94,7 +95,7 @@ fn one_job(place: &Place, steps: &str) {
     );
 }
 
-/// A `stead logs` whose reader has seen the first byte, and reads no further.
+/// Starts `stead logs` and reads only the first byte, as a paused pager would.
 fn in_a_pager(place: &Place, words: &[&str]) -> Child {
     let mut logs =
         place.stead(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -130,7 +131,7 @@ fn who_reads_slowly_gets_all_of_a_run_that_ends_meanwhile_with_each_jobs_name() 
     place.write("p.yml", format!("on: push\njobs: {{a: {{{a}}}, b: {{needs: a, {b}}}}}"));
     let run = place.stead(&["run", "p.yml"]).stdout(Stdio::null()).spawn();
     let (mut run, began) = (run.unwrap(), Instant::now());
-    // Before that the state is not there, or has no run.
+    // Wait until the state directory exists and the run has started.
     while !place.path().join(".steading/state/socket").exists()
         || !place.run(&["logs"]).out.contains("begun 2")
     {

@@ -1,5 +1,5 @@
-//! What becomes of a job with a service and an action that is an image, when something that it needs is
-//! lost: it ends well, and the engine has nothing more of it.
+//! Tests that a job with a service and a Docker action survives the loss of its agent or
+//! coordinator. The job must succeed and leave nothing behind in the container engine.
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Stdio};
@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use crate::containers::{Engine, IMAGE, WAIT, engine, root};
 use crate::support::{Place, registry};
 
-/// How long a lease may take to end, and its job to begin elsewhere.
+/// Timeout for a lease to expire and its job to start on another agent.
 pub(crate) const ELSEWHERE: Duration = Duration::from_secs(90);
 
 #[test]
@@ -21,7 +21,7 @@ fn its_agent_is_killed() {
         farm.signal(lost, Signal::SIGKILL);
         farm.agents[lost].1.wait().unwrap();
         farm.ends(2);
-        // Its services are its own to remove, when it comes back.
+        // Restart the agent, because only that agent removes its leftover service containers.
         farm.start(lost);
     });
 }
@@ -80,7 +80,8 @@ fn a_farm_does_not_use_a_stale_image_when_the_registry_refuses() {
     crate::support::Said::of(local).ended(0).said("Using the local copy");
 }
 
-/// Loses something while the job runs, beside what others have on the engine.
+/// Injects a failure while the job runs. Then asserts that the job's resources are removed and
+/// unrelated resources are kept.
 fn tell(lose: impl FnOnce(&mut Farm)) {
     let Some(engine) = engine() else { return };
     let others = Others::make(&engine);
@@ -90,7 +91,7 @@ fn tell(lose: impl FnOnce(&mut Farm)) {
     others.are_there();
 }
 
-/// Two agents, and a job that one of them runs.
+/// A coordinator and two agents, one of which is running the test job.
 pub(crate) struct Farm<'e> {
     engine: &'e Engine,
     place: Place,
@@ -107,7 +108,8 @@ impl<'e> Farm<'e> {
         let endpoint = format!("unix:{}/s", place.path().display());
         let coordinator = coordinator(&place, &endpoint);
         let agents = ["one", "two"].map(|name| (name, agent(engine, &place, &endpoint, name)));
-        // What changes while it is read is no source.
+        // Exclude the agents' data directories from the source, because they change while the
+        // snapshot is taken.
         place.write(".gitignore", "/one\n/two\n");
         let wait = "echo it runs; until test -e go; do sleep 1; done; echo it ends";
         place.write(
@@ -142,7 +144,7 @@ impl<'e> Farm<'e> {
         self.place.run(&["status", "--coordinator", &self.endpoint]).out
     }
 
-    /// Which agent has the job.
+    /// Returns the index of the agent that is running the job.
     fn at_work(&self) -> usize {
         let has = |name: &str| !self.of(name, &["ps", "-q"]).is_empty();
         self.agents.iter().position(|(name, _)| has(name)).unwrap()
@@ -157,18 +159,19 @@ impl<'e> Farm<'e> {
         self.agents[agent_lost].1 = agent(self.engine, &self.place, &self.endpoint, name);
     }
 
-    /// The job ends well, having begun so often.
+    /// Lets the job finish and asserts that it succeeds. `attempts` is the expected number of
+    /// attempts.
     pub(crate) fn ends(&mut self, attempts: usize) {
         if attempts > 1 {
             self.hear("a | it runs");
         }
-        // Only where it runs now anybody is waited for.
+        // Signal every container, because only the current attempt is waiting for the `go` file.
         let until = Instant::now() + ELSEWHERE;
         while self.submit.try_wait().unwrap().is_none() {
             assert!(Instant::now() < until, "the job goes on");
             for (name, _) in &self.agents {
                 for container in self.of(name, &["ps", "-q"]).lines() {
-                    // One that is frozen, or ends just now, or is the service: none of them minds.
+                    // Ignore failures: the container may be frozen, exiting, or the service.
                     let touch = ["exec", container, "touch", "/github/workspace/go"];
                     let mut touch = self.engine.command(&touch);
                     touch
@@ -185,7 +188,7 @@ impl<'e> Farm<'e> {
         assert_eq!(self.submit.wait().unwrap().code(), Some(0));
     }
 
-    /// What an agent has on the engine.
+    /// Runs the Docker listing command `list`, filtered to the resources of the agent `name`.
     fn of(&self, name: &str, list: &[&str]) -> String {
         let data = self.place.path().join(name).canonicalize().unwrap();
         let label = format!("label=steading.agent={}", data.display());
@@ -193,7 +196,7 @@ impl<'e> Farm<'e> {
         String::from_utf8(listed.stdout).unwrap()
     }
 
-    /// Nothing of its jobs stays in the engine.
+    /// Waits until the engine has no containers, networks or volumes from the farm's jobs.
     pub(crate) fn is_swept(&self) {
         let until = Instant::now() + WAIT;
         while !self.left().is_empty() {
@@ -220,7 +223,7 @@ impl Drop for Farm<'_> {
         let agents = self.agents.iter_mut().map(|(_, agent)| agent);
         for child in agents.chain([&mut self.coordinator, &mut self.submit]) {
             let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
-            // Whatever the test found: the process must not outlive it.
+            // Stop the process even if the test fails.
             let _ = kill(pid, Signal::SIGCONT);
             let _ = kill(pid, Signal::SIGTERM);
             let _ = child.wait();
@@ -243,7 +246,7 @@ fn agent(engine: &Engine, place: &Place, endpoint: &str, name: &str) -> Child {
     agent.env("DOCKER_HOST", &engine.host).spawn().unwrap()
 }
 
-/// What somebody else has on the engine.
+/// A container, a network and a volume that do not belong to Steading and must survive its cleanup.
 pub(crate) struct Others<'e> {
     engine: &'e Engine,
     container: String,
@@ -265,7 +268,8 @@ impl<'e> Others<'e> {
         self.are_kept();
     }
 
-    /// What there is of them after the engine's end.
+    /// Asserts that the network and the volume still exist. The container does not survive an
+    /// engine crash.
     pub(crate) fn are_kept(&self) {
         for (what, name) in [("network", &self.network), ("volume", &self.volume)] {
             assert_ne!(

@@ -1,5 +1,5 @@
-//! What people see of `stead`, in one program: its tests share both the time to build it and the
-//! processors.
+//! End-to-end tests of the `stead` binary. They share one test binary so that they are built once
+//! and run in parallel.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod actions;

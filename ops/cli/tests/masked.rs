@@ -1,4 +1,4 @@
-//! Cached steps of jobs that mask something while they run.
+//! Tests cached steps in jobs that mask values at run time.
 
 use std::process::Stdio;
 
@@ -9,8 +9,8 @@ fn run(place: &Place) -> Said {
     Said::of(place.stead(&words).output().unwrap())
 }
 
-/// Each of them holds up nobody and is kept: what it prints is no secret, and what it left outside of
-/// its outputs nobody reads.
+/// These unusual steps must finish promptly and be cached. They print no secrets, and no step reads
+/// the files that they leave outside their outputs.
 #[test]
 fn odd_steps_end_and_say_the_same_each_time() {
     let place = Place::empty();
@@ -118,7 +118,7 @@ jobs:
     }
 }
 
-/// It says that it is 40 GB long, and has none of that.
+/// The step summary is a sparse file with an apparent size of 40 GiB.
 #[test]
 fn a_summary_that_is_a_hole_holds_up_nobody() {
     let place = Place::empty();

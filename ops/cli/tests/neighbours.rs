@@ -1,4 +1,5 @@
-//! Jobs that run side by side on one machine, where on GitHub each has its own.
+//! Tests jobs that run concurrently on one machine, although on GitHub each job would have its own
+//! machine.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -11,7 +12,7 @@ use steading_capabilities::skip;
 use crate::farm::Farm;
 use crate::support::{Place, Said, kept_port, wait_for};
 
-/// Two legs of these steps, with a slot for each.
+/// Builds a command that runs `steps` in two matrix jobs, with one slot for each.
 fn legs(place: &Place, steps: &str) -> Command {
     let job = format!(
         "    runs-on: host\n    timeout-minutes: 5\n    strategy: {{matrix: {{leg: [a, b]}}}}\n    env: {{LEG: '${{{{ matrix.leg }}}}'}}\n    steps:\n{steps}"
@@ -20,7 +21,8 @@ fn legs(place: &Place, steps: &str) -> Command {
     place.stead(&["run", "src/p.yml", "--data-dir", "data", "--slots", "2", "--verbose"])
 }
 
-/// A folder that all jobs see, and a line by which each leg waits there for the other.
+/// Returns a directory shared by all jobs, and a shell command that makes each matrix job wait
+/// there for the other.
 fn meeting() -> (tempfile::TempDir, String) {
     let dir = crate::support::seen_by_jobs();
     let at = dir.path().display();
@@ -71,7 +73,7 @@ fn a_job_that_waits_for_the_same_step_of_another_says_so() {
 #[test]
 fn a_server_at_a_port_that_no_step_names_is_warned_of_where_another_job_ran() {
     let (place, (_dir, meet)) = (Place::empty(), meeting());
-    // It takes the first port that is free, and goes on behind its step.
+    // The server binds the first free port and keeps running after its step ends.
     let server = "#include <netinet/in.h>\n#include <unistd.h>\nint main() { int s = socket(AF_INET, SOCK_STREAM, 0);
         struct sockaddr_in at = {AF_INET, 0, {htonl(INADDR_LOOPBACK)}};
         for (int port = 9100; at.sin_port = htons(port), bind(s, (void *)&at, sizeof at); port++);
@@ -102,7 +104,7 @@ fn the_toolchain_that_a_job_tells_rustup_of_is_its_own_also_in_cached_steps() {
     for folder in [rustup.join("toolchains"), programs.clone()] {
         std::fs::create_dir_all(folder).unwrap();
     }
-    // As where homes are small.
+    // Make `.rustup` a symlink, as on machines with small home directories.
     std::fs::rename(&rustup, dir.path().join("large")).unwrap();
     std::os::unix::fs::symlink(dir.path().join("large"), &rustup).unwrap();
     let settings = "default_toolchain = \"own\"\n";
@@ -137,7 +139,7 @@ fn an_agent_that_is_drained_gives_back_the_job_that_waits_for_a_port() {
     let gate = dir.path().join("open");
     let step =
         format!("echo localhost:{port}; until [ -e {} ]; do sleep 0.02; done", gate.display());
-    // A deploy that has begun would not be repeated.
+    // Use deployment jobs, which are never repeated once they have started.
     run(&["project", "add", "default"]).ended(0);
     ["a", "b"].iter().for_each(|it| drop(run(&["environment", "add", it]).ended(0)));
     let job = format!(

@@ -1,4 +1,4 @@
-//! What a newcomer stumbled over, and is told now.
+//! Tests the error messages and hints for mistakes that new users commonly make.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
@@ -139,7 +139,7 @@ jobs:
     place.run(&["run", "p.yml"]).ended(1).said(why);
     place.run(&["explain", "2"]).ended(0).said(why);
     assert_eq!(place.run(&["explain", "2", "--json"]).json()["executed_again"][0], why);
-    // Since the run before, though that executed nothing of it.
+    // The miss reason compares with the previous run, even if the step was a cache hit in that run.
     place.write("src/a.c", "one");
     place.run(&["run", "p.yml"]).ended(1);
     place.run(&["logs"]).said("--- step 2 Copy (cached)");
@@ -287,7 +287,7 @@ fn a_job_that_is_skipped_says_why() {
     };
     let nightly = job("nightly", "if: \"github.event_name == 'schedule'\",", "true");
     place.write("p.yml", format!("on: push\njobs:\n{nightly}"));
-    // That is the workflow's own will, and no slip of who runs it.
+    // The workflow's own condition skips the job. This is not a usage error, so the run succeeds.
     place
         .run(&["run", "p.yml"])
         .ended(0)

@@ -1,4 +1,4 @@
-//! What GitHub has added to its workflows since 2025, and to its checkout.
+//! Tests workflow and `actions/checkout` features that GitHub has added since 2025.
 
 use std::collections::BTreeSet;
 

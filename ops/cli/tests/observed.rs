@@ -1,4 +1,5 @@
-//! What monitors see of processes that serve, and what `ops/monitoring` makes of it.
+//! Tests the metrics and health endpoints of coordinators and agents, and the alerts and dashboard
+//! that use them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +13,7 @@ use crate::support::{Place, tool};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Most series that one process may have, however many jobs there were.
+/// Maximum number of metric series per process, regardless of how many jobs have run.
 const SERIES_MAX: usize = 2_000;
 
 #[test]
@@ -25,7 +26,7 @@ fn an_agent_is_ready_while_a_coordinator_knows_it() {
     coordinator.child.kill().unwrap();
     coordinator.child.wait().unwrap();
     agent.is_ready(false, "not connected to a coordinator");
-    // It does not help to start the agent again.
+    // The liveness check still passes, because restarting the agent would not help.
     assert_eq!(agent.get("/healthz"), (200, "ok\n".to_owned()));
     let coordinator = Served::coordinator(&place);
     agent.is_ready(true, "ok");
@@ -81,11 +82,11 @@ fn what_alerts_and_the_dashboard_ask_for_is_shown_and_names_no_job() {
     let known = names(&shown.concat());
     for file in ["alerts.yml", "dashboard.json"] {
         let asked = names(&fs::read_to_string(monitoring().join(file)).unwrap());
-        // Without TLS there is none.
+        // This metric exists only with TLS.
         let rare = ["steading_certificate_life_left_ratio"];
         let missing: Vec<_> = asked
             .iter()
-            // Nor are there pools without Kubernetes: their own story looks at these.
+            // Pool metrics exist only on Kubernetes, and the pool tests cover them.
             .filter(|it| !it.starts_with("steading_pool_"))
             .filter(|it| !known.contains(*it) && !rare.contains(&it.as_str()))
             .collect();
@@ -113,7 +114,7 @@ fn a_job_that_a_retry_keeps_is_counted_once() {
     place.run(&["retry", "1", "--coordinator", &at]).ended(0);
     let (until, all) = (Instant::now() + PATIENCE, || coordinator.get("/metrics").1);
     let passed = "steading_job_seconds_count{result=\"success\"} ";
-    // The second one ends its run.
+    // Wait for the second successful job, which finishes the run.
     while !all().contains("steading_runs_total{result=\"success\"} 1")
         || all().contains(&format!("{passed}1"))
     {
@@ -177,7 +178,7 @@ fn monitoring() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../monitoring")
 }
 
-/// The names of metrics in a text, those of histograms without their endings.
+/// Extracts the Steading metric names from `text`, without histogram suffixes.
 fn names(text: &str) -> BTreeSet<String> {
     let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
     let names = words.filter(|word| word.starts_with("steading_"));
@@ -188,7 +189,7 @@ fn names(text: &str) -> BTreeSet<String> {
     names.map(ending).collect()
 }
 
-/// A process that shows its metrics.
+/// A coordinator or agent process with its metrics endpoint enabled.
 struct Served {
     child: Child,
     address: String,
@@ -216,7 +217,7 @@ impl Served {
         let address = lines.find_map(|line| {
             Some(line.strip_prefix("metrics on http://")?.strip_suffix("/metrics")?.to_owned())
         });
-        // What it says later must not fill the pipe.
+        // Drain the rest of stderr so that the process does not block on a full pipe.
         std::thread::spawn(move || lines.for_each(drop));
         Self { child, address: address.expect("it says where they are") }
     }
@@ -230,7 +231,7 @@ impl Served {
         (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
     }
 
-    /// Waits until it says so.
+    /// Waits until `/readyz` reports the expected readiness with the body `why`.
     fn is_ready(&mut self, is: bool, why: &str) {
         let (until, wanted) = (Instant::now() + PATIENCE, if is { 200 } else { 503 });
         loop {
@@ -250,7 +251,8 @@ impl Drop for Served {
     }
 }
 
-/// As the unit of agents loads it; what answers at the server's address is a coordinator.
+/// Loads the firewall rules as the agent's systemd unit does. Inside a private network namespace, a
+/// coordinator stands in for the metadata server.
 #[test]
 fn no_job_reaches_a_cloud_s_metadata_server() {
     let Some(with_podman) = tool("STEADING_PODMAN", "podman") else { return };

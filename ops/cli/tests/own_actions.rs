@@ -1,4 +1,5 @@
-//! Which files an action has: of `uses: $/PATH` those of the repository, and the commit, that the workflow is of.
+//! Tests which files an action runs from. In particular, `uses: $/PATH` resolves to the repository
+//! and commit that contain the workflow.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -106,24 +107,25 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     git(&forge.place, &["-C", "forge/me/lint", "tag", "--delete", "later"]);
     let said = forge.run_job(&format!("steps: [uses: me/lint@26.5.1, uses: me/lint@{later}]"));
     check_order(&said.ended(0), &["| of 26.5.1.\n", "| of 26.5.1-1-g"]);
-    // A commit that has run before gets its tag; then another, which is no name to write into a program.
+    // Tag a commit that has already run. Then add a second tag, `26,7`, whose name is unsafe to
+    // substitute into an action's files.
     let tag = |name| git(&forge.place, &["-C", "forge/me/lint", "tag", name]);
     tag("26.6.0");
     forge.run_job("steps: [uses: me/lint@26.6.0]").ended(0).said("| of 26.6.0.\n");
     forge.run_job(&format!("steps: [uses: me/lint@{later}]")).ended(0).said("| of 26.6.0.\n");
     let _ = ["26,7", "26.7.0"].map(tag);
-    // Git takes the first by name, which that one would be.
+    // Git picks the first tag by name, which would be the unsafe tag.
     forge
         .run_job("steps: [uses: me/lint@26.7.0]")
         .ended(0)
         .said(", downloaded")
         .said("| of 26.6.0.\n");
-    // Nor is one that is no text, and it hinders no other.
+    // A tag name that is not valid UTF-8 is also ignored, and does not affect other tags.
     let tags = forge.place.path().join("forge/me/lint/.git/refs/tags");
     std::fs::write(tags.join(OsStr::from_bytes(b"26\xff8")), format!("{later}\n")).unwrap();
     tag("26.8.0");
     forge.run_job("steps: [uses: me/lint@26.8.0]").ended(0).said("| of 26.6.0.\n");
-    // What has run by its tag runs by its commit without the forge.
+    // An action that was fetched by tag can later run by commit without access to the forge.
     let first = forge.commit_of("me/lint", "26.5.1").to_uppercase();
     std::fs::remove_dir_all(forge.place.path().join("forge/me/lint")).unwrap();
     forge.run_job(&format!("steps: [uses: me/lint@{first}]")).ended(0).said("| of 26.5.1.\n");
@@ -219,7 +221,8 @@ fn a_workflow_of_another_repository_runs_what_that_ones_lock_file_says() {
         &said,
         &["| I am the locked tool\n", "| I am the locked library\n", "| I am the moved library\n"],
     );
-    // As git tells of a link.
+    // Git returns the target path as the content of a symlink, so this simulates a symlinked lock
+    // file.
     run("../../elsewhere.lock").ended(2).said("the lock file must be a mapping");
 }
 

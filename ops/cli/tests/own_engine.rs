@@ -1,5 +1,5 @@
-//! Jobs that have an engine to themselves, on an agent whose machine is nobody's to do with what they
-//! like.
+//! Tests shared agents, which give each job a private container engine so that jobs cannot control
+//! the host.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -16,7 +16,7 @@ use crate::containers::{WAIT, root};
 use crate::lost::coordinator;
 use crate::support::{Place, Said, registry, tool, wait_for};
 
-/// A farm with an agent that has Podman, and a registry with an image.
+/// A farm whose agent has Podman, plus a registry that serves the test image.
 struct Farm {
     place: Place,
     endpoint: String,
@@ -34,10 +34,11 @@ impl Farm {
         let settings = place.write("registries.conf", settings);
         let endpoint = format!("unix:{}/s", place.path().display());
         let coordinator = coordinator(&place, &endpoint);
-        // Jobs get to their folders below.
+        // Jobs run as other users and need access to their directories under this path.
         fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let stead = place.stead(&["agent", "--coordinator", &endpoint, "--data-dir", "agent"]);
-        // With a file left open where the engine wants its socket.
+        // Start the agent with file descriptor 3 open, which is the descriptor where the engine
+        // expects its socket.
         let mut agent = Command::new("sh");
         agent.args(["-c", "exec \"$@\" 3</dev/null", "sh"]).arg(with_podman);
         agent.arg(stead.get_program()).args(stead.get_args()).current_dir(place.path());
@@ -47,7 +48,7 @@ impl Farm {
         Some(Self { place, endpoint, image: format!("{registry}/it:1"), coordinator, agent })
     }
 
-    /// Jobs in which `IMAGE` stands for the image.
+    /// Builds a `stead submit` command for `jobs`, replacing `IMAGE` with the test image's name.
     fn submit(&self, jobs: &str) -> Command {
         let jobs = jobs.replace("IMAGE", &self.image);
         self.place.write("ci.yml", format!("on: push\njobs:\n{jobs}"));
@@ -57,7 +58,8 @@ impl Farm {
         submit
     }
 
-    /// What of the agent's jobs runs on this machine: their folders are mounted there.
+    /// Returns the command lines of the job processes still on this machine. A job process is
+    /// recognized by the agent's work directory in its mount table.
     fn left(&self) -> Vec<String> {
         let name = self.place.path().file_name().unwrap().display();
         let (name, all) = (format!("{name}/agent/work"), fs::read_dir("/proc").unwrap().flatten());
@@ -116,7 +118,8 @@ fn containers_services_and_images_are_the_job_s_alone() {
         .said("b | it ended with 3")
         .said("`it`: 1 file,")
         .said("a | Cache saved with key: it");
-    // Root of the machine is nobody there.
+    // The container must not have the host's identity UID mapping, so root in the container is not
+    // root on the host.
     assert!(!said.out.contains("4294967295"), "{said}");
     assert!(farm.left().is_empty(), "{:?}", farm.left());
 }
@@ -167,7 +170,7 @@ fn an_engine_ends_with_its_agent() {
         while !farm.left().is_empty() {
             assert!(Instant::now() < until, "this stays: {:?}", farm.left());
         }
-        // The job waits for another agent.
+        // Kill the client, because the job would wait for another agent.
         kill(waits, Signal::SIGKILL).unwrap();
     });
 }

@@ -1,4 +1,4 @@
-//! A part of a pipeline, run alone.
+//! Tests partial runs, which select jobs with `--job` and `--matrix`.
 
 use crate::farm::Farm;
 use crate::support::Place;
@@ -47,7 +47,7 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     place.replace("ci.yml", "needs: build", "needs: build\n    strategy: {matrix: {p: [v: 1]}}");
     let (said, did) = run(&["--matrix", "p.v=2"]);
     assert_eq!(did, "", "{}", said.ended(2).said("available: `p.v=1`"));
-    // Known only once `build` has ended.
+    // This matrix value is known only after `build` has finished.
     place.replace("ci.yml", "[v: 1]", "[v: '${{ needs.build.result }}']");
     run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(1).said("available: `p.v=success`");
     for slip in [&["p.v=2"][..], &["p.v=success", "--matrix", "p.v=2"]] {
@@ -115,7 +115,7 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     write("more", "push", "links");
     place.run(&["run", "--job", "links"]).ended(2).said("docs.yml, .github/workflows/more.yml");
     place.run(&["run", "--job", "links", "--event", "push"]).ended(0).said("more.yml in ");
-    // It may have that job, too.
+    // The invalid workflow might also define the job, so its parse error is reported.
     write("ci", "pusj", "test");
     place.run(&["run", "--job", "links"]).ended(2).said("ci.yml:1:");
     std::fs::remove_file(place.path().join(".github/workflows/ci.yml")).unwrap();
@@ -155,7 +155,7 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
         .ended(2)
         .said("available: `os=ubuntu-latest`, `os=windows-latest`");
 
-    // A retry stays within the part.
+    // A retry keeps the original job selection.
     let gate = place.path().join("gate");
     place.replace(
         ".github/workflows/all.yml",
@@ -167,18 +167,19 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
     ask("retry 2").ended(0);
     assert_eq!(ask("watch 2 --json").ended(0).json()["jobs"]["total"], 2);
 
-    // Known only once `build` has ended: that is no success.
+    // The mismatch is found only after `build` has finished, and then fails the run.
     let late = "needs: build\n    strategy: {matrix: {v: ['${{ needs.build.result }}']}}";
     place.replace(".github/workflows/all.yml", "needs: build", late);
     ask("submit --job test --matrix os=ubuntu-latest --matrix v=2").ended(0);
     ask("watch 3").ended(1).said("available: `v=success`");
 
-    // What is left out is not said to be still to come.
+    // Excluded jobs are not listed as pending.
     ask("submit --job test --matrix os=windows-latest").ended(0);
     let told = ask("explain 4").said("test");
     assert!(!told.out.contains("deploy"), "{told}");
 
-    // It does not end a whole run, whose work it does not do.
+    // A partial run does not cancel a full run in the same concurrency group, because it does not
+    // replace that run's work.
     let group = "on: push\nconcurrency: {group: one, cancel-in-progress: true}";
     place.replace(".github/workflows/ci.yml", "on: push", group);
     for words in ["submit ci", "submit ci --job lint"] {
@@ -266,7 +267,8 @@ fn a_slip_that_only_an_expression_could_show_lets_nothing_deploy() {
     check(&place, "--matrix os=typo", 1, "", "available: `os=a`, `os=b`");
     check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no matrix job has `os=typo`");
     check(&place, "--job test --matrix so=a", 1, "build0 build1", "no matrix has the key `so`");
-    // The job that might have it may never be due, or too late.
+    // The key is rejected up front, because the job whose computed matrix might have it could be
+    // planned too late or never.
     for words in ["--matrix so=a", "--job ship --matrix so=a"] {
         check(&place, words, 2, "", "select only that job with `--job`");
     }
@@ -303,7 +305,7 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
     write("lib", format!("linux: {linux}, win: {win}"));
     write("ci", format!("call: {call}, win: {}", with("needs: call", &win)));
     check(&place, "--job win --matrix os=w", 1, "lint0 win0", "`win` cannot run: `call/linux`");
-    // A leg with the value has run.
+    // The run succeeds because at least one matrix job with the requested value ran.
     check(
         &place,
         "--matrix os=w",
@@ -312,7 +314,8 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
         "depends on `call`, which was fully or partly excluded",
     );
     check(&place, "--job call --matrix os=w", 0, "lint0 win0", "");
-    // That legs of a call wait for one another does not make its jobs needed.
+    // The ordering that `max-parallel` adds between calls does not count as a dependency on their
+    // jobs.
     write(
         "ci",
         format!("call: {}", with("strategy: {max-parallel: 1, matrix: {v: [1, 2]}}", call)),
@@ -387,7 +390,7 @@ fn only_what_would_have_run_is_missed_and_no_other_job_stands_in_for_it() {
     write(format!("win: {}", with("needs: linux, if: github.event_name == 'release'", &win)));
     check(&place, "--matrix os=w", 0, "", "");
 
-    // Behind a failure it is judged with the retry.
+    // If a dependency fails, the check of the requested jobs is deferred until the retry.
     let gate = place.path().join("gate");
     let first = format!("{{runs-on: host, steps: [run: test -e {}]}}", gate.display());
     write(format!("first: {first}, win: {}", with("needs: [linux, first]", &win)));
@@ -470,7 +473,7 @@ fn a_computed_matrix_counts_for_the_values_that_it_came_to() {
     check(&place, "--matrix cfg.os=windows-latest", 1, "lint0", "can run: `test` is excluded");
 }
 
-/// It prints its id and the number of its leg.
+/// Builds a matrix job that prints its job ID and its matrix index.
 fn job(matrix: &str) -> String {
     let steps = "[{run: 'echo ${{ github.job }}${{ strategy.job-index }}'}]";
     format!("{{runs-on: host, strategy: {{matrix: {matrix}}}, steps: {steps}}}")

@@ -1,4 +1,5 @@
-//! The event that `stead run` plays where nobody has given it a payload.
+//! Tests the synthetic event that `stead run` builds when the event payload is missing or
+//! incomplete.
 
 use std::process::Stdio;
 
@@ -122,7 +123,7 @@ fn what_a_payload_written_by_hand_lacks_is_made_up() {
 fn the_only_remote_stands_for_the_forge_whatever_its_name() {
     let place = repository();
     git(&place, &["remote", "add", "up", "/unreachable/acme/anvil"]);
-    // It has gone on there.
+    // Put the remote's branch one commit ahead of the local branch.
     let base = git(&place, &["commit-tree", "-p", "HEAD", "-m", "two", "HEAD^{tree}"]);
     let base = base.trim_end();
     git(&place, &["update-ref", "refs/remotes/up/develop", base]);
@@ -157,7 +158,8 @@ jobs:
         git(&place, words);
         place.run(&["run", "p.yml", "-v"]).ended(0).said("a | p.yml");
     }
-    // On the base itself, that stays where it was pushed.
+    // When the base branch itself is checked out, its remote-tracking ref stays at the pushed
+    // commit.
     git(&place, &["checkout", "-q", "-B", "main"]);
     place.replace("p.yml", "origin/$GITHUB_HEAD_REF", "HEAD");
     place.run(&["run", "p.yml", "-v"]).ended(0).said("a | p.yml");
@@ -233,7 +235,7 @@ fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_n
         ("", "README", true),
         ("web", "../api", false),
         ("web", "lib/gone", true),
-        // Nothing tells whose it was.
+        // A deleted path that cannot be attributed to a directory counts as a change to the source.
         ("web", "gone", true),
     ] {
         let source = place.path().join("web");
@@ -314,13 +316,13 @@ fn a_run_ends_when_its_state_is_removed() {
     let [state, gone] = [".steading/state", "gone"].map(|it| place.path().join(it));
     let said = wait_for(run, &["| it waits"], || {
         std::fs::rename(&state, gone).unwrap();
-        // As the next run would.
+        // Recreate the state directory, as the next run would.
         std::fs::create_dir_all(state.join("coordinator")).unwrap();
     });
     said.ended(3).said("was removed or replaced while in use");
 }
 
-/// Runs a workflow that prints these expressions within brackets.
+/// Runs a workflow that prints the values of `expressions` in square brackets.
 fn echoed(place: &Place, on: &str, expressions: &[&str], more: &str) -> Said {
     let words = Vec::from_iter(expressions.iter().map(|it| format!("${{{{ {it} }}}}"))).join(" ");
     let job = format!("runs-on: host\n    steps:\n      - run: echo '[{words}]'");

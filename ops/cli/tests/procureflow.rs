@@ -1,4 +1,5 @@
-//! The whole way of the example of a web service, from commit to traffic.
+//! End-to-end test of the `procureflow` example, which takes a web service from a commit to serving
+//! traffic.
 
 use std::process::Command;
 
@@ -26,7 +27,7 @@ fn a_commit_is_built_once_promoted_and_gets_traffic() {
     let words = ["run", ".github/workflows/main.yml", "--verbose", "--environment", "dev"];
     let more = ["--host-env", "--secret", "PULUMI_ACCESS_TOKEN=none", "--actions", &forge];
     let mut stead = place.stead(&[&words[..], &more].concat());
-    // Images, tags and traffic are kept there.
+    // The example stores its images, tags and traffic settings under `HOME`.
     let said = Said::of(stead.env("HOME", place.path()).output().unwrap());
     check_order(
         &said.ended(0),

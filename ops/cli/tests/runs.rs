@@ -1,4 +1,5 @@
-//! `stead run` as a person meets it, on temporary copies of the examples.
+//! Tests `stead run` from a user's point of view: output, caching, interrupts and local state.
+//! Examples run from temporary copies.
 
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Stdio};
@@ -51,7 +52,7 @@ fn an_answer_that_nobody_reads_is_no_panic() {
 #[test]
 fn a_log_ends_with_its_reader_however_long_it_is() {
     let place = Place::empty();
-    // Each step's log is a chunk of its own, and more of them than may wait.
+    // Each step's log is a separate chunk, so 300 steps overflow the queue of pending chunks.
     let steps = "      - run: echo y\n".repeat(300);
     let job = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n";
     place.write("p.yml", format!("{job}{steps}"));
@@ -73,7 +74,8 @@ fn a_log_that_is_followed_ends_with_its_reader_though_the_job_goes_on() {
     child.wait().unwrap();
 }
 
-/// Starts [`SLOW`]: with the lines that follow when its step runs, and that one's process.
+/// Starts [`SLOW`] and waits for its step to begin. Returns the process, its remaining output lines
+/// and the step's PID.
 fn start_slow(place: &Place) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
     start(place, SLOW)
 }
@@ -94,7 +96,8 @@ fn start(place: &Place, pipeline: &str) -> (Child, Lines<BufReader<ChildStdout>>
     (child, lines, pid.expect("the step prints its pid"))
 }
 
-/// What `head -n 1` reads of an answer; its writer ends well.
+/// Reads one line of a command's output and closes the pipe, like `head -n 1`. Asserts that the
+/// command still exits with 0.
 fn first_line(place: &Place, words: &[&str]) -> String {
     let mut child = place.stead(words).stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
@@ -180,7 +183,7 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
         .said("full log: stead logs run-1 test --step 3");
     assert!(!said.out.contains("not printed"), "{said}");
 
-    // The command that was shown works, after the run.
+    // The suggested command works after the run has finished.
     let log = place.run(&["logs", "run-1", "test", "--step", "3"]).ended(0);
     assert!(log.out.starts_with("case 1: ok\n"), "{log}");
     let end = "case 4: want 4, got 5\n##[error]Process completed with exit code 7.\n";
@@ -233,14 +236,14 @@ fn a_change_executes_what_depends_on_it_and_nothing_else() {
         let said = place.run(&["run", "--json"]).ended(0);
         said.json()["cacheable"]["executed"].as_u64().unwrap()
     };
-    // A comment changes one object's input, but not the object.
+    // Adding a comment changes the input of one object file but not the object file itself.
     place.replace("src/main.c", "int main", "/* begins here */\nint main");
     assert_eq!(executed(&place), 1);
-    // The version is in commands.o, the program, its test and the package.
+    // The version affects `commands.o`, the program, its test and the package.
     place.replace("src/version.h", "1.0", "1.1");
     assert_eq!(executed(&place), 4);
     assert_eq!(executed(&place), 0);
-    // Dates and inodes are no input.
+    // Timestamps and inode numbers are not part of the cache key.
     for name in ["src/ini.c", "src/text.h", "tests/cli.sh"] {
         let path = place.path().join(name);
         let (bytes, mode) = (std::fs::read(&path).unwrap(), path.metadata().unwrap().permissions());
@@ -253,7 +256,7 @@ fn a_change_executes_what_depends_on_it_and_nothing_else() {
 
 #[test]
 fn an_interrupt_cancels_the_run_and_leaves_no_process_and_a_clean_state() {
-    // Tests that run under `nohup` hand that on.
+    // Skip SIGHUP if it is ignored, as it is when the tests run under `nohup`.
     let hung_up = std::process::Command::new("sh").args(["-c", "kill -HUP $$"]).status().unwrap();
     let hangup = (!hung_up.success()).then_some(Signal::SIGHUP);
     for signal in [Signal::SIGINT, Signal::SIGTERM].into_iter().chain(hangup) {
@@ -265,7 +268,7 @@ fn an_interrupt_cancels_the_run_and_leaves_no_process_and_a_clean_state() {
         assert_eq!(said.code, Some(130), "{rest:?} {said}");
         assert!(kill(Pid::from_raw(pid), None).is_err(), "the step's process is gone");
         assert!(rest.iter().any(|line| line.contains("cancelled")), "{rest:?}");
-        // The state can be used again, and knows how the run ended.
+        // The local state is still usable and records the run as cancelled.
         place.run(&["runs", "--data-dir", ".steading/state"]).ended(0).said("cancelled");
         let later = place.run(&["watch", "1"]).ended(1);
         assert!(
@@ -305,7 +308,7 @@ fn two_runs_do_not_share_one_state() {
     let place = Place::empty();
     let (mut child, lines, _) = start_slow(&place);
     place.run(&["run", "p.yml"]).ended(3).said(&format!("process {}", child.id()));
-    // Asking is possible, and so is cancelling.
+    // Queries and cancellation still work while the first run holds the state.
     place.run(&["runs"]).ended(0).said("running");
     place.run(&["logs", "run-1", "a"]).ended(0).said("pid ");
     place.run(&["logs"]).ended(0).said("pid ").said("using run-1, the latest run");
@@ -325,7 +328,7 @@ fn what_a_killed_run_left_does_not_run_again() {
     start_and_kill(&place, SLOW);
     place.write("q.yml", QUICK);
     place.run(&["run", "q.yml"]).ended(0).said("run-2: success");
-    // Nor where the next one is of another project.
+    // The killed run is also not resumed when the next run belongs to another project.
     start_and_kill(&place, SLOW);
     place.run(&["run", "q.yml", "--project", "other"]).ended(0).said("run-4: success");
     let runs = place.run(&["runs"]).ended(0);
@@ -333,7 +336,8 @@ fn what_a_killed_run_left_does_not_run_again() {
         let is_told = |line: &str| line.starts_with(killed) && line.contains("cancelled");
         assert!(runs.out.lines().any(is_told), "{killed}: {runs}");
     }
-    // Who asks would end them too, but later.
+    // `stead runs` would also cancel the killed runs, so use timestamps to check that the next run
+    // cancelled them first.
     let runs = place.run(&["runs", "--json"]).ended(0);
     let all = runs.out.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
     for pair in Vec::from_iter(all).chunks(2) {
@@ -395,7 +399,7 @@ fn secrets_are_masked_and_variables_arrive() {
 const QUICK: &str =
     "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      - run: echo done\n";
 
-/// A step that takes longer than any test waits, with a process below it.
+/// A workflow whose step starts a child process and runs longer than any test waits.
 const SLOW: &str = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      \
     - run: |\n          echo \"pid $$\"\n          sleep 1000 &\n          wait\n";
 

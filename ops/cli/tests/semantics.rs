@@ -1,4 +1,5 @@
-//! What workflows rely on and no other story tells: `ops/docs/compatibility.md` names these tests.
+//! Tests GitHub Actions behavior that workflows rely on and that no other test covers. The
+//! compatibility page of the manual refers to these tests by name.
 
 use std::process::Stdio;
 
@@ -12,7 +13,8 @@ use nix::unistd::Pid;
 #[test]
 fn a_step_decides_on_its_action_and_not_on_what_comes_before_and_after() {
     let forge = Forge { place: Place::empty() };
-    // A condition without a status function: nobody asks for success first.
+    // `pre-if` and `post-if` get no implicit `success()`, even though the conditions have no status
+    // function.
     let action = |pre: &str| {
         format!(
             "name: x\ninputs: {{who: {{}}, with-hyphen.dot: {{default: here}}}}\nruns: \
@@ -36,7 +38,7 @@ fn a_step_decides_on_its_action_and_not_on_what_comes_before_and_after() {
       - {uses: me/ends@v1, with: {who: none}, if: false}
       - {uses: me/stages@v1, with: {who: bad}}
       - {uses: me/stages@v1, with: {who: late}}";
-    // The log shows each step in order, but not the steps.
+    // Record the order in a file, because the log is ordered within a step but not across steps.
     let said = forge.place.write("said", "");
     let job = format!("env: {{SAID: '{}'}}\n    {steps}", said.display());
     forge.run_job(&job).ended(1).said("INPUT_WITH-HYPHEN.DOT=here");
@@ -159,7 +161,7 @@ fn what_has_no_value_fails_a_job_that_forgives_what_its_steps_do() {
     }
 }
 
-/// Each of these was run by GitHub's runner 2.324.0 as well.
+/// Each of these cases was also run on GitHub's runner 2.324.0.
 #[test]
 fn what_githubs_runner_lets_pass_passes() {
     let forge = Forge { place: Place::empty() };
@@ -201,7 +203,7 @@ runs:
     check_order(&said, &[&lines[..], &["| second ends", "| first"]].concat());
 }
 
-/// And these.
+/// Each of these cases was also run on GitHub's runner 2.324.0.
 #[test]
 fn steps_and_actions_find_what_they_find_under_githubs_runner() {
     let forge = Forge { place: Place::empty() };
@@ -394,9 +396,9 @@ fn a_script_does_not_go_on_behind_a_command_that_caught_its_cancel() {
 #[test]
 fn what_a_job_leaves_running_ends_with_it_and_the_log_says_so() {
     let place = Place::empty();
-    // On GitHub's own runner the empty variable lets it be.
+    // On GitHub's runner, an empty `RUNNER_TRACKING_ID` would let the process survive the job.
     let leaves = "RUNNER_TRACKING_ID= nohup sleep 1000 > /dev/null 2>&1 &";
-    // What is left has the shell's name until it has become another program.
+    // Wait for the exec, because the background process has the shell's name until then.
     let leaves = format!("{leaves} until grep -q sleep /proc/$!/comm; do :; done");
     let job = format!("{{runs-on: ubuntu-latest, steps: [{{run: '{leaves}'}}]}}");
     place.write("p.yml", format!("on: push\njobs: {{a: {job}}}\n"));
@@ -407,7 +409,7 @@ fn what_a_job_leaves_running_ends_with_it_and_the_log_says_so() {
 #[test]
 fn a_script_ignores_sigpipe_and_reads_an_empty_pipe() {
     let place = Place::empty();
-    // As `nm` does, this writer takes no notice of what it could not write.
+    // Like `nm`, this writer ignores write errors.
     let run = "{ while echo line; do :; done; } 2>&- | grep -q line\n\
                test $LINENO = 2 -a -p /dev/stdin -a -z \"$(cat /dev/stdin)\"";
     let steps = ["", ", x-steading: {cache: true}"]
@@ -435,11 +437,11 @@ fn a_cancelled_job_has_the_time_that_it_asks_for() {
     let cancelled = std::time::Instant::now();
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGINT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
-    // Without a word of its own it would have five minutes.
+    // Without `cancel-timeout-minutes`, the job would get five minutes to finish.
     assert!(cancelled.elapsed().as_secs() < 120, "{:?}", cancelled.elapsed());
 }
 
-/// Each as GitHub's runner 2.324.0 did it.
+/// The expected results match those of GitHub's runner 2.324.0.
 #[test]
 fn a_path_a_quoted_condition_a_shell_with_braces_and_earlier_summaries_are_as_on_github() {
     let place = Place::empty();

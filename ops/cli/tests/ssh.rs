@@ -1,4 +1,5 @@
-//! Checkouts with `ssh-key`. OpenSSH reads the options, the key and the known hosts; a folder stands in for the server.
+//! Tests checkouts that use `ssh-key`. The real OpenSSH tools parse the options, the key and the
+//! known hosts, and a local directory stands in for the server.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
@@ -8,7 +9,8 @@ use steading_capabilities::skip;
 use crate::checkout::{add_submodule, commit, git, pipeline, repository};
 use crate::support::{Place, Said, seen_by_jobs};
 
-/// Stands before `ssh` on PATH. Its arguments end with `USER@HOST` and what the server is to run.
+/// A wrapper that shadows `ssh` on `PATH`. Its last two arguments are `USER@HOST` and the remote
+/// command.
 const SSH: &str = r#"#!/bin/bash
 here=$(dirname "$0") && PATH=${PATH#*"$here":}
 [[ " $* " != *" -G "* ]] || exec ssh "$@"
@@ -90,7 +92,7 @@ impl Server {
         std::fs::read_to_string(self.0.path().join(name)).unwrap()
     }
 
-    /// Returns where the copy is.
+    /// Publishes a bare clone of `repository` on the fake server and returns the clone's path.
     fn serve(&self, at: &str, repository: &Place) -> String {
         let bare = self.0.path().join(at).display().to_string();
         git(repository, &["clone", "--quiet", "--bare", ".", &bare]);

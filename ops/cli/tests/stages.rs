@@ -1,9 +1,11 @@
-//! What actions do before and after their steps, and what events tell: where others have gone wrong.
+//! Tests edge cases of `pre` and `post` scripts, nested actions and event triggers that other
+//! runners have handled incorrectly.
 
 use crate::support::Place;
 use crate::support::forge::Forge;
 
-/// Says at each stage what it was given; fails at the end, or takes its time, where that is asked.
+/// An action that prints its inputs in each stage. The `post` stage also runs the `end` input as a
+/// command, so a test can make that stage fail or hang.
 const STAGES: [(&str, &str); 4] = [
     (
         "action.yml",
@@ -53,7 +55,7 @@ fn the_end_of_an_action_has_time_though_that_of_its_steps_is_over() {
     forge.publish("me/stages", "v1", &STAGES);
     let outer = "name: x\nruns: {using: composite, steps: [{uses: me/stages@v1}]}\n";
     forge.publish("me/outer", "v1", &[("action.yml", outer)]);
-    // The second step waits until the first one's time is over.
+    // The second step waits until the first step's timeout has passed.
     let said = forge.run_job(
         "steps:
       - {uses: me/outer@v1, timeout-minutes: 0.15}
@@ -62,7 +64,7 @@ fn the_end_of_an_action_has_time_though_that_of_its_steps_is_over() {
     said.ended(0).said("post []");
 }
 
-/// 27,000 steps, if somebody counted on.
+/// Fully expanded, these nested actions would have 27,000 steps.
 #[test]
 fn actions_that_lead_to_more_steps_than_a_job_may_have() {
     let forge = Forge { place: Place::empty() };

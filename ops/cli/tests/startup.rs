@@ -1,10 +1,10 @@
-//! What every start of the program costs.
+//! Checks build settings of the `stead` binary that affect startup time and hardening.
 
 use steading_capabilities::skip;
 
-/// aws-lc would measure the CPU's jitter before the first random number of each process.
-/// `.cargo/config.toml` leaves that out of the build, if cargo reads it: so the program is
-/// looked at, by the names in its symbol table.
+/// By default, aws-lc measures CPU jitter before each process's first random number.
+/// `.cargo/config.toml` disables that code, but only if Cargo reads the file, so this test inspects
+/// the binary's symbols.
 #[test]
 fn no_start_measures_the_jitter_of_the_cpu() {
     let program = std::fs::read(env!("CARGO_BIN_EXE_stead")).unwrap();
@@ -20,7 +20,7 @@ fn no_start_measures_the_jitter_of_the_cpu() {
     );
 }
 
-/// `.cargo/config.toml` has the linker see to that, and not rustc.
+/// Full RELRO comes from the linker flags in `.cargo/config.toml`, not from rustc.
 #[test]
 fn what_the_loader_relocates_is_bound_at_the_start_and_read_only_from_then_on() {
     const DF_BIND_NOW: u64 = 8;

@@ -1,10 +1,12 @@
-//! What is told of the legs and callers of one job, from run to run.
+//! Tests JUnit report history and test splitting across matrix jobs, reusable workflow callers and
+//! runs.
 
 use serde_json::Value;
 
 use crate::support::Place;
 
-/// `x` fails where `$OS` is `a`, which reports nothing if `$DOWN` is.
+/// A step that writes a JUnit report in which the test `x` fails if `$OS` is `a`. If `$OS` equals
+/// `$DOWN`, the step fails without a report.
 const SUITE: &str = r#"
       - env: {DOWN: '${{ vars.DOWN }}', OS: '${{ matrix.os || inputs.os }}'}
         run: |

@@ -1,4 +1,5 @@
-//! Matrices over several systems, on the one that is here.
+//! Tests local runs of matrices that span several operating systems, of which only one matches this
+//! machine.
 
 use crate::support::Place;
 
@@ -85,7 +86,7 @@ fn the_legs_that_are_offered_are_those_of_all_that_a_job_needs_and_cost_no_other
 
     place.replace("p.yml", &lint, &job("host", "os: [plan9]"));
     run("").said("`--matrix os=plan9 --matrix os=ubuntu-latest --matrix system=ubuntu` to run it");
-    // None that would be cut, nor one that does not help.
+    // No `--matrix` option is suggested if it would be truncated or would not let the job run.
     place.replace("p.yml", "plan9", &"plan9".repeat(20));
     assert!(!run("").out.contains("--matrix"));
     place.replace("p.yml", &"plan9".repeat(20), "plan9");

@@ -1,4 +1,5 @@
-//! Several teams on one farm, with processes of their own.
+//! Tests several teams sharing one farm: projects, grants, secrets and trust levels, with real
+//! processes.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
@@ -30,7 +31,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     farm.commit("web", SECRETS);
     let submit = "submit web/ci.yml --project web --wait";
 
-    // One team never hears of projects, until it has a secret.
+    // A single team does not need to manage projects until it sets a secret.
     farm.admin("grant add * run --project *").ended(0);
     farm.as_("ada", submit).ended(0).said("on plain npm=0 deploy=0 in ,");
     farm.0.place.write("npm", "hunter22");
@@ -41,7 +42,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .ended(0)
         .said("every user of the farm");
     farm.admin("secret set deploy --project web --from-file npm --trusted-only").ended(0);
-    // Replaced, it is not for more runs than it was.
+    // Replacing a secret keeps its restriction to trusted runs.
     farm.admin("secret set deploy --project web --from-file npm")
         .ended(0)
         .said("available to trusted runs");
@@ -58,7 +59,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .ended(0)
         .said("warning: all.yml:8:32: this expression gives the job every secret");
 
-    // Closing says first who would lose what.
+    // Removing or reducing the wildcard grant first lists the users who would lose access.
     farm.admin("grant remove * --project *").ended(2).said("ada   web").said("nothing was changed");
     farm.admin("grant add * read --project *")
         .ended(2)
@@ -84,7 +85,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     farm.as_("bo", "submit web/ci.yml --project shop").ended(0);
     farm.as_("bo", "submit web/ci.yml --project shop").ended(2).said("--requests");
 
-    // Words do not make a run main's: a grant does.
+    // Passing `--ref main` does not make a run trusted. The submitter needs the `vouch` permission.
     farm.as_("ada", &format!("{submit} --ref main"))
         .ended(0)
         .said("npm=8 deploy=0 in eu, *** Actions false");
@@ -101,7 +102,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .ended(0)
         .said("this run is untrusted")
         .said("on apart npm=0 deploy=0 in eu,  None");
-    // CI systems check commits out, of whatever branch.
+    // CI systems check out a detached commit, which could come from any branch.
     farm.git("web", "checkout -q --detach");
     farm.as_("ci", submit)
         .ended(0)
@@ -161,7 +162,8 @@ fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
     farm.admin("grant add ci run --vouch --project web").ended(0);
     farm.as_("ada", "retry run-1").ended(0);
 
-    // Who has the admins' socket may do everything else, but vouches by a grant like all others.
+    // A user of the admin socket has every other permission, but needs a `vouch` grant like any
+    // client.
     farm.admin("grant add local run --vouch --project web").ended(0);
     farm.admin("submit web/ci.yml --project web").ended(0);
     farm.admin("cancel run-2").ended(0);
@@ -454,7 +456,9 @@ fn agent_without_root_serves_one_project_and_takes_no_imports() {
     let farm = Teams::start(&[]);
     let place = farm.0.place.path();
     farm.commit("web", "on: push\njobs: {a: {runs-on: self-hosted, steps: [{run: 'true'}]}}");
-    // A copy that another user can execute. See `laptop.rs` for why `cp` makes it.
+    // Copy the binary so that another user can execute it. Use `cp`, because a child forked by
+    // another test could inherit a descriptor that this process has open for writing, and execution
+    // would then fail.
     let program = place.join("stead");
     let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_stead")).arg(&program).status();
     assert!(copied.unwrap().success());
@@ -484,7 +488,7 @@ fn agent_without_root_serves_one_project_and_takes_no_imports() {
     farm.admin("agents --json").said("steading.import");
 }
 
-/// A farm over mTLS, with clients whose contexts are `NAME.json`.
+/// A farm over mTLS in which each client has a context file called `NAME.json`.
 struct Teams(Farm);
 
 impl Teams {
@@ -505,7 +509,7 @@ impl Teams {
         Running(self.0.place.stead(&words).stdout(Stdio::null()).spawn().unwrap())
     }
 
-    /// A repository whose `main` has this workflow.
+    /// Creates a Git repository in `folder` with `workflow` committed to `main`.
     fn commit(&self, folder: &str, workflow: &str) {
         self.0.place.write(&format!("{folder}/ci.yml"), workflow);
         for line in ["init -q -b main", "add .", "-c user.name=a -c user.email=a@b commit -qm a"] {

@@ -1,4 +1,5 @@
-//! What people are told of jobs that end otherwise than by a step that fails.
+//! Tests how the CLI reports job outcomes: failure excerpts, timeouts, skips, allowed failures and
+//! deployment URLs.
 
 use std::process::Command;
 

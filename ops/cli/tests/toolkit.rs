@@ -1,4 +1,4 @@
-//! Actions as they are written: with the toolkit of GitHub, as npm has it.
+//! Tests an action written with GitHub's real Actions toolkit from npm.
 
 use std::path::PathBuf;
 
@@ -6,10 +6,12 @@ use steading_capabilities::skip;
 
 use crate::support::forge::Forge;
 
-/// Where `node_modules` with `@actions/core` and `@actions/tool-cache` is.
+/// Environment variable with the path of a `node_modules` directory that contains `@actions/core`
+/// and `@actions/tool-cache`.
 const TOOLKIT: &str = "STEADING_TOOLKIT";
 
-/// Says all that the toolkit has a word for.
+/// An action script that exercises the toolkit's inputs, workflow commands, step summary and tool
+/// cache.
 const MAIN: &str = r"
 const core = await import(`${process.env.TOOLKIT}/@actions/core/lib/core.js`);
 const tools = await import(`${process.env.TOOLKIT}/@actions/tool-cache/lib/tool-cache.js`);
@@ -47,7 +49,8 @@ fn the_toolkit_finds_a_runner_as_it_knows_it() {
     let Some(forge) = Forge::new() else { return };
     let metadata = "name: x\ninputs: {full name: {required: true}, flag: {default: true}, lines: {}}\n\
                     runs: {using: node24, main: main.mjs, post: post.mjs}\n";
-    // Its repository's name is one of a tool: the machine's is offered.
+    // The repository is called `setup-node`, so the runner offers the machine's Node.js in the tool
+    // cache.
     let files = [("action.yml", metadata), ("main.mjs", MAIN), ("post.mjs", POST)];
     forge.publish("me/setup-node", "v1", &files);
     let said = forge.run(&format!(

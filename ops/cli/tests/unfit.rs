@@ -1,4 +1,5 @@
-//! Steps with `cache: true` do what they would without it, also where that fits no cache.
+//! Tests that a step with `cache: true` behaves as it would without caching, even if the step turns
+//! out to be uncacheable.
 
 use std::process::{Command, Stdio};
 
@@ -9,12 +10,13 @@ use steading_capabilities::skip;
 
 use crate::support::{Place, Said, wait_for};
 
-/// Each of the steps says `works`. Where one fits no cache, it is tried as a cached one once, and not
-/// with other sources.
+/// Each execution of the first three steps prints `works`. An uncacheable step is tried in the
+/// sandbox only once, and not again when the sources change.
 #[test]
 fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
     let place = Place::empty();
-    // Where others could ask the server, it takes no port from them.
+    // The step starts its server only inside the sandbox, so it never takes a host port from other
+    // tests.
     write(
         &place,
         "- run: echo works; mkdir -p ~/.local/bin; echo 'echo installed' > ~/.local/bin/tool
@@ -46,7 +48,8 @@ fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
     }
 }
 
-/// In a sandbox these steps do what they would not do without one.
+/// These steps behave differently inside the sandbox, so the test can see whether a discarded
+/// sandbox attempt had any effect.
 #[test]
 fn what_a_step_told_that_was_tried_with_a_cache_does_not_count() {
     let place = Place::empty();
@@ -157,7 +160,8 @@ fn a_step_runs_the_python_that_pyenv_would_choose_or_is_not_cached() {
 #[test]
 fn a_step_that_waits_for_its_own_server_is_cached_and_one_that_sees_nothing_is_warned() {
     let place = Place::empty();
-    // It asks for its own before that is there, and after; then at the port that it is given.
+    // The script connects to its own server before and after the server listens, and then to the
+    // port given as an argument.
     let serves = "use IO::Socket::INET;
 $own = IO::Socket::INET->new(LocalAddr => '127.0.0.1', Proto => 'tcp') or die;
 sub ask { IO::Socket::INET->new(qq(127.0.0.1:$_[0])) }
@@ -171,7 +175,7 @@ print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
         .ended(0)
         .said("the step tried to use the network, which `cache: true` does not allow")
         .said(&format!("a | found {port}"));
-    // Its own has the very port at which somebody listens outside.
+    // Make the step's own server use the same port as the listener outside the sandbox.
     place.write(
         "src/serves.pl",
         serves.replace("LocalAddr", &format!("LocalPort => {port}, LocalAddr")),
@@ -214,7 +218,8 @@ fn later_steps_are_told_of_no_place_that_only_a_sandbox_has_and_a_persons_home_i
         .said("a | strict");
 }
 
-/// What earlier steps prepared, and what finds it in each of the steps that follow.
+/// A setup script that creates files, mostly outside the workspace. Each entry of `FINDS` is a
+/// later step that looks for some of those files.
 const PREPARED: &str = "mkdir -p $RUNNER_TEMP/deps ~/models real ~/sdk/platform-tools ~/.cache/bazel/b
           echo x > $RUNNER_TEMP/deps/foo.pc; echo x > ~/models/m; ln -s ~/models models; ln -s real dist
           echo x > /tmp/left; echo x > ~/sdk/version; mkdir -p /tmp/parts-a /tmp/go/bin ~/.local/bin
@@ -259,7 +264,7 @@ fn a_step_finds_what_it_would_without_a_cache() {
                  x-steading: {cache}\n"
             ));
             if find.contains("models/") {
-                // Every step would see it.
+                // Remove the symlink, which would otherwise be visible to every later step.
                 steps.push_str("      - run: rm models\n");
             }
         }
@@ -302,15 +307,15 @@ fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
     let tools = format!("{{tools: [{root}/env]}}");
     for (name, cache, code, is_missed) in [
         ("lin''ter", "true", 3, true),
-        // The advice helps at once.
+        // Listing the directory under `tools`, as the warning suggests, takes effect immediately.
         ("lin''ter", &tools, 3, false),
-        // The system has another one.
+        // The system has another program called `uniq`.
         ("un''iq", "true", 3, true),
         ("bo''th", "true", 3, false),
         ("t''s''c", "true", 3, true),
         ("tsc", "true", 3, false),
         ("lin''ter${cmake}", "true", 3, false),
-        // Each time: it is not kept.
+        // The warning appears on every run, because the result is not cached.
         ("lin''ter", "{inputs: ['*'], outputs: ['?a']}", 0, true),
         ("lin''ter", "{inputs: ['*'], outputs: ['?a']}", 0, true),
         ("nobodys", "true", 0, false),
@@ -324,7 +329,8 @@ fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
     }
 }
 
-/// Browsers, toolchains and keys of earlier steps, which no step gets and these do not ask for.
+/// Earlier steps leave browsers, toolchains and keys in the home directory. The cached steps
+/// neither receive nor request those files.
 #[test]
 fn a_full_home_costs_no_hits() {
     let place = Place::empty();
@@ -360,7 +366,8 @@ fn a_step_finds_which_yarn_was_chosen() {
     run_where_nothing_else_serves(&place).unwrap().ended(0).said("1 cached");
 }
 
-/// What it did there is done: it gets all that it names at once, and no second try.
+/// Network effects cannot be undone, so the step receives every path that it names up front and is
+/// never run a second time.
 #[test]
 fn a_step_with_the_network_runs_once() {
     let place = Place::empty();
@@ -380,7 +387,8 @@ fn a_step_with_the_network_runs_once() {
 
 #[test]
 fn a_result_with_something_that_a_later_step_masks_is_not_kept() {
-    // As an output and as what the step said; as a part of its environment; as a name.
+    // The secret reaches the result through an output file and a step output, through the step's
+    // environment, or as a file name.
     let tells = "cp a.env out.env; echo \"t=$(cat a.env)\" >> $GITHUB_OUTPUT";
     let steps = [(tells, ""), ("test -n $T", "echo T=$(cat a.env) >> $GITHUB_ENV; rm a.env")];
     let steps = [&steps[..], &[("touch $(cat a.env)", "")]].concat();
@@ -388,7 +396,8 @@ fn a_result_with_something_that_a_later_step_masks_is_not_kept() {
         [((step, "true"), true), ((step, "echo \"::add-mask::token-$((12345678 * 91))\""), false)]
     }) {
         let place = Place::empty();
-        // As many files as others write, and none.
+        // Run a trivial cached step first, so that the store already holds the files that every
+        // cached step writes.
         write(&place, "- {run: 'true', x-steading: {cache: true}}");
         run(&place).ended(0);
         let steps = format!(
@@ -460,7 +469,8 @@ fn nor_is_one_that_an_artifact_has_a_part_of() {
 fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
     let place = Place::empty();
     let first = "- {name: first, run: echo made, x-steading: {cache: true}}";
-    // No short one: `it` is `6974` in hex, which one result in a thousand has in its time.
+    // Use a long mask. `it` is `6974` in hex, which appears in the timestamp of one result in a
+    // thousand.
     let masks = "- run: echo ::add-mask::something; echo begun; sleep 1000";
     write(&place, &format!("{first}\n      {masks}"));
     let child = command(&place).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -488,8 +498,8 @@ fn run(place: &Place) -> Said {
     Said::of(command(place).output().unwrap())
 }
 
-/// A result that may come of the network is not kept if a server was started meanwhile, and other
-/// tests do start some.
+/// Runs the workflow in a private network namespace. A step with network access is not cached if a
+/// server starts while the step runs, and other tests start servers.
 fn run_where_nothing_else_serves(place: &Place) -> Option<Said> {
     let ran = command(place);
     let mut alone = Command::new("unshare");

@@ -1,4 +1,5 @@
-//! Jobs that wait on a farm: what is said of them is true, and the commands that are offered work.
+//! Tests that the status of jobs waiting on a farm is accurate, and that the suggested commands
+//! work.
 
 use std::process::{Child, Stdio};
 

@@ -1,7 +1,7 @@
-//! Work that waits for the disk or computes for long, off the threads that serve the network.
+//! Runs disk I/O and long computations away from the async worker threads that serve the network.
 //!
-//! Work and result are boxed, so that the machinery of a task is compiled once, here, and not
-//! once for each closure.
+//! Closures and results are boxed, so that tokio's task machinery is compiled once in this crate
+//! instead of once per closure.
 
 use std::any::Any;
 
@@ -11,33 +11,36 @@ use tokio::task::{JoinError, JoinHandle};
 type Boxed = Box<dyn Any + Send>;
 type Work = Box<dyn FnOnce() -> Boxed + Send>;
 
-/// The thread that did the work panicked, and said why where panics are logged; or the process is
-/// stopping.
+/// The blocking task panicked, or the runtime is shutting down. The panic message has already been
+/// logged.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("a worker thread panicked")]
 pub struct Panicked;
 
-/// Runs `work` on a thread where it may block, from the first poll on, and to its end even where
-/// the future is dropped.
+/// Runs `work` on tokio's blocking pool. The work starts when the future is first polled, and runs
+/// to completion even if the future is dropped.
 ///
 /// # Errors
 ///
-/// [`Panicked`].
+/// Returns [`Panicked`] if the work panics.
 pub fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, Panicked>> + Send {
     or_error(Box::new(|| Box::new(work())))
 }
 
-/// As [`blocking`], but a panic of the work is the caller's.
+/// Like [`blocking`], but propagates a panic to the caller.
 pub fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = T> + Send {
     or_panic(Box::new(|| Box::new(work())))
 }
 
-/// As [`off_thread`], but the task keeps its thread, and the other tasks move: a row of short works changes threads once,
-/// and not twice for each. What else this task waits for stands still meanwhile.
+/// Like [`off_thread`], but runs `work` on the current thread and moves the other tasks to another
+/// thread.
+///
+/// A series of short calls then needs one thread switch instead of two per call. Other futures in
+/// the calling task make no progress in the meantime.
 pub async fn in_place<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
@@ -53,7 +56,7 @@ async fn or_panic<T: 'static>(work: Work) -> T {
     match spawn(work).await.map_err(JoinError::try_into_panic) {
         Ok(result) => unbox(result),
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // Only when the runtime is going down, and this future with it.
+        // The task is cancelled only when the runtime shuts down, which also drops this future.
         Err(Err(_)) => std::future::pending().await,
     }
 }

@@ -1,15 +1,15 @@
-//! What lies behind an error.
+//! Walks and formats an error's chain of sources.
 
 use std::error::Error;
 
-/// The error, its source, the source of that, and so on.
+/// Iterates over an error and all of its sources, outermost first.
 pub fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its sources on one line, separated by `: `.
 pub fn in_one_line(error: &(dyn Error + 'static)) -> String {
     causes(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

@@ -1,12 +1,11 @@
-//! Files: what failed with one, those that are locked, and those that are replaced in one piece: a
-//! reader sees all of the new bytes, or what was there before.
+//! File helpers: errors that carry a path, file locks, and atomic replacement.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// What could not be done, and to which file or folder.
+/// An I/O error, with the failed operation and the path that it applied to.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} `{path}`")]
 pub struct FileError {
@@ -15,7 +14,7 @@ pub struct FileError {
     pub source: io::Error,
 }
 
-/// For `map_err`: what was being done, and to what.
+/// Returns a closure for `map_err` that adds the operation and path to an I/O error.
 pub fn io_error(
     doing: &'static str,
     path: impl Into<PathBuf>,
@@ -23,11 +22,11 @@ pub fn io_error(
     move |source| FileError { doing, path: path.into(), source }
 }
 
-/// None where the file or folder is not there.
+/// Converts a `NotFound` error into `Ok(None)`.
 ///
 /// # Errors
 ///
-/// What else the file system says.
+/// Passes all other errors through.
 pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -35,11 +34,11 @@ pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Reads UTF-8 text that a user wrote. Drops the byte order mark that Windows tools put first.
+/// Reads UTF-8 text that a user wrote, dropping the byte order mark that Windows tools add.
 ///
 /// # Errors
 ///
-/// Reading fails, or the text is not UTF-8.
+/// Fails if reading fails or the text is not UTF-8.
 pub fn read_text(from: impl io::Read) -> io::Result<String> {
     let text = io::read_to_string(from)?;
     Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
@@ -54,11 +53,12 @@ pub fn read_text_file(path: impl AsRef<Path>) -> io::Result<String> {
     read_text(File::open(path)?)
 }
 
-/// Reads up to `buffer.len()` bytes at `offset`; fewer only at the end.
+/// Fills `buffer` from `offset` and returns the number of bytes read, which is smaller only at the
+/// end of the file.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// Returns any I/O error.
 pub fn read_at(file: &impl FileExt, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buffer.len() {
@@ -72,11 +72,12 @@ pub fn read_at(file: &impl FileExt, buffer: &mut [u8], offset: u64) -> io::Resul
     Ok(filled)
 }
 
-/// For what a power cut may take, and several may write at once. Only its owner may read it.
+/// Atomically replaces a file without syncing it, so a power failure may lose the write. Concurrent
+/// writers are safe. Only the owner can read the new file.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// Returns any I/O error.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = tempfile::NamedTempFile::new_in(folder_of(path))?;
     file.write_all(bytes)?;
@@ -84,17 +85,19 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a file can be made in the folder, if that is there. A disk that gave up may still be mounted as writable.
+/// Checks that a file can be created in `dir`, if `dir` exists. A failed disk may still be mounted
+/// as writable.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// Returns any I/O error.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
     if_there(tempfile::tempfile_in(dir)).map(drop)
 }
 
-/// Whether `path` leads to nothing any more, or to another file or folder than the one that is open. While that is open
-/// no other gets its number. False where nobody can tell.
+/// Whether `path` has been deleted or now refers to a different inode than `open`. The comparison
+/// is reliable because an open inode's number cannot be reused. Returns false if the metadata is
+/// unavailable.
 pub fn is_replaced(open: &File, path: &Path) -> bool {
     match (open.metadata(), path.metadata()) {
         (Ok(ours), Ok(there)) => (ours.dev(), ours.ino()) != (there.dev(), there.ino()),
@@ -102,15 +105,16 @@ pub fn is_replaced(open: &File, path: &Path) -> bool {
     }
 }
 
-/// For what has one writer, and must be on the disk when this returns. `mode`: as for `open`.
+/// Atomically replaces a file and syncs it to disk before returning. The file must have only one
+/// writer. `mode` sets the Unix permission bits.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// Returns any I/O error.
 pub fn replace_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".tmp");
-    // What a power cut left may have another mode.
+    // Remove any temporary file left by a crash, because it may have different permissions.
     if_there(fs::remove_file(&new))?;
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
     file.write_all(bytes)?;
@@ -119,12 +123,12 @@ pub fn replace_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     File::open(folder_of(path))?.sync_all()
 }
 
-/// Opens the file, made with `mode` where it is not there, and locks it until it is closed, as it is
-/// when the process ends. None: another one holds it.
+/// Takes an exclusive lock on a file, creating it with `mode` if needed. The lock is released when
+/// the file is closed or the process exits. Returns `None` if the lock is already held.
 ///
 /// # Errors
 ///
-/// What the file system says.
+/// Returns any I/O error.
 pub fn try_lock(path: &Path, mode: u32) -> io::Result<Option<File>> {
     let file = File::options().create(true).truncate(false).write(true).mode(mode).open(path)?;
     match file.try_lock() {

@@ -1,4 +1,5 @@
-//! What every program here asks of its machine. Knows nothing of farms.
+//! General-purpose helpers for blocking work, errors, time, files and randomness. Nothing in this
+//! crate is specific to Steading.
 
 mod blocking;
 mod causes;

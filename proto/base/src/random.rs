@@ -1,14 +1,14 @@
-//! Numbers that nobody else has, and bytes that nobody can guess.
+//! Random values: secure bytes for secrets, and cheap numbers for names and jitter.
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
 use std::time::Duration;
 
-/// Bytes from the kernel: for keys and secrets.
+/// Returns cryptographically secure random bytes from the kernel, for keys and secrets.
 ///
 /// # Errors
 ///
-/// The kernel gives none.
+/// Fails if the kernel's generator is unavailable.
 pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|why| {
@@ -17,12 +17,14 @@ pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Any number, for names and jitter: every `RandomState` has its own keys. Not for secrets.
+/// Returns a random number for names and jitter, derived from the keys of a new `RandomState`. Not
+/// suitable for secrets.
 pub fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
-/// Between half of it and all, so that those who failed together do not come back as one.
+/// Returns a random duration between half of `pause` and `pause`, so that clients that failed
+/// together do not retry together.
 pub fn jittered(pause: Duration) -> Duration {
     pause * (256 + u32::from(random() as u8)) / 512
 }

@@ -1,6 +1,6 @@
-//! Waiting for what may not be there.
+//! Awaits optional futures.
 
-/// What the future gives; never anything where there is none.
+/// Awaits the future if there is one, and otherwise stays pending forever.
 pub async fn if_any<F: Future>(future: Option<F>) -> F::Output {
     match future {
         Some(future) => future.await,

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Why bytes are not the value they should be.
+/// The reason why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     #[error("unexpected end of data")]
@@ -32,11 +32,11 @@ pub enum DecodeError {
     Order,
 }
 
-/// Appends its canonical bytes.
+/// A value that can append its canonical encoding to a buffer.
 pub trait Encode {
     fn encode(&self, out: &mut Vec<u8>);
 
-    /// The canonical bytes.
+    /// Returns the canonical encoding.
     fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode(&mut out);
@@ -44,23 +44,26 @@ pub trait Encode {
     }
 }
 
-/// Reads itself from canonical bytes. Never panics, whatever the bytes.
+/// A value that can be decoded from its canonical encoding. Decoding never panics on any input.
 pub trait Decode: Sized {
+    /// Decodes one value and advances the reader.
+    ///
     /// # Errors
     ///
-    /// Any [`DecodeError`]; the reader's position is then meaningless.
+    /// Returns a [`DecodeError`], after which the reader's position is unspecified.
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
 
-    /// What a field of this type is in a record written before the field existed.
+    /// The value of a field of this type in a record that was written before the field existed.
+    /// `None` makes a missing field an error.
     fn missing() -> Option<Self> {
         None
     }
 
-    /// Reads exactly one value.
+    /// Decodes a value that occupies all of `bytes`.
     ///
     /// # Errors
     ///
-    /// As [`Decode::decode`], and [`DecodeError::Trailing`] for bytes behind it.
+    /// Same as [`Decode::decode`], plus [`DecodeError::Trailing`] if bytes remain.
     fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let value = Self::decode(&mut reader)?;
@@ -71,7 +74,7 @@ pub trait Decode: Sized {
     }
 }
 
-/// Bytes not yet read.
+/// A cursor over the bytes that remain to be decoded.
 #[derive(Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -82,44 +85,45 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    /// Whether all was read.
+    /// Whether all input has been consumed.
     pub const fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// The next `len` bytes.
+    /// Consumes the next `len` bytes.
     ///
     /// # Errors
     ///
-    /// [`DecodeError::Truncated`].
+    /// Returns [`DecodeError::Truncated`] if too few bytes remain.
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (head, rest) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated)?;
         self.rest = rest;
         Ok(head)
     }
 
-    /// The next `N` bytes.
+    /// Consumes the next `N` bytes.
     ///
     /// # Errors
     ///
-    /// [`DecodeError::Truncated`].
+    /// Returns [`DecodeError::Truncated`] if too few bytes remain.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (head, rest) = self.rest.split_first_chunk().ok_or(DecodeError::Truncated)?;
         self.rest = rest;
         Ok(*head)
     }
 
-    /// What [`encode_bytes`] wrote.
+    /// Consumes a length-prefixed byte string, as written by [`encode_bytes`].
     ///
     /// # Errors
     ///
-    /// As [`Decode::decode`].
+    /// Same as [`Decode::decode`].
     pub fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.len()?;
         self.take(len)
     }
 
-    /// A length that what is left can hold (every item has at least one byte).
+    /// Decodes a length and checks it against the remaining input. Every item takes at least one
+    /// byte.
     fn len(&mut self) -> Result<usize, DecodeError> {
         let len = u64::decode(self)?;
         match usize::try_from(len) {
@@ -129,33 +133,36 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends bytes as they are, behind their length, so that no two lists run into one.
+/// Appends a byte string with a length prefix, which keeps adjacent strings unambiguous.
 pub fn encode_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     (bytes.len() as u64).encode(out);
     out.extend_from_slice(bytes);
 }
 
-/// Starts a record: its body follows, behind its length. For [`record!`] and enums.
+/// Appends a length-prefixed record whose fields `body` writes. Used by [`record!`] and for enum
+/// variants.
 pub fn encode_record(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = Vec::new();
     body(&mut bytes);
     encode_bytes(out, &bytes);
 }
 
-/// The body of a record. What a later version appended to it is skipped.
+/// Consumes a whole record and returns a reader for its fields. Fields appended by a later version
+/// are therefore skipped.
 ///
 /// # Errors
 ///
-/// [`DecodeError::Truncated`].
+/// Returns [`DecodeError::Truncated`] if the record is incomplete.
 pub fn decode_record<'a>(reader: &mut Reader<'a>) -> Result<Reader<'a>, DecodeError> {
     reader.bytes().map(Reader::new)
 }
 
-/// The next field of a record, or what it is in a record older than the field.
+/// Decodes the next field of a record, or returns `Decode::missing` if the record predates the
+/// field.
 ///
 /// # Errors
 ///
-/// As [`Decode::decode`].
+/// Same as [`Decode::decode`].
 pub fn decode_field<T: Decode>(body: &mut Reader<'_>) -> Result<T, DecodeError> {
     if body.is_empty() {
         return T::missing().ok_or(DecodeError::Truncated);
@@ -185,8 +192,8 @@ impl Decode for u64 {
             }
             value |= bits << shift;
             if byte & 0x80 == 0 {
-                // `0x80 0x00` is zero as well, and two spellings of one value would
-                // be two hashes of one state.
+                // Reject padded forms such as `0x80 0x00` for zero. Two encodings of one value
+                // would give one state two hashes.
                 let shortest = byte != 0 || shift == 0;
                 return if shortest { Ok(value) } else { Err(DecodeError::Integer) };
             }
@@ -221,7 +228,7 @@ macro_rules! small_integers {
 
 small_integers!(u8, u16, u32);
 
-/// Zigzag, so that small negative numbers are short.
+/// Uses zigzag encoding, so that small negative numbers stay short.
 impl Encode for i32 {
     fn encode(&self, out: &mut Vec<u8>) {
         u64::from(((self << 1) ^ (self >> 31)) as u32).encode(out);
@@ -387,7 +394,7 @@ impl<K: Decode + Ord> Decode for BTreeSet<K> {
     }
 }
 
-/// Sharing is not said: an `Arc` is its value.
+/// An `Arc` is encoded as its value. Sharing is not preserved.
 impl<T: Encode> Encode for Arc<T> {
     fn encode(&self, out: &mut Vec<u8>) {
         self.as_ref().encode(out);
@@ -429,12 +436,12 @@ impl<const N: usize> Decode for [u8; N] {
     }
 }
 
-/// Encodes a struct as a record: the named fields in this order, behind their
-/// length. New fields go to the end and need a [`Decode::missing`] value.
+/// Implements `Encode` and `Decode` for a struct, as a length-prefixed record of the listed fields
+/// in order. New fields must be appended and need a [`Decode::missing`] value.
 ///
 /// Fields that were added after release 0.2.0 follow a semicolon. Trailing fields of this kind are
-/// omitted while they hold their [`Decode::missing`] value, so a row that does not use a new feature
-/// keeps its bytes and its hash.
+/// omitted while they hold their [`Decode::missing`] value, so a row that does not use a new
+/// feature keeps its bytes and its hash.
 #[macro_export]
 macro_rules! __steading_record {
     ($name:ident { $($field:ident),* $(,)? $(; $($added:ident),+ $(,)?)? }) => {
@@ -470,8 +477,8 @@ macro_rules! __steading_record {
     };
 }
 
-/// Encodes an enum by explicit numbers, which are never reused. Variants have
-/// no fields, or named ones that follow as a record.
+/// Implements `Encode` and `Decode` for an enum, using explicit variant numbers that must never be
+/// reused. A variant's named fields, if any, follow its number as a record.
 #[macro_export]
 macro_rules! __steading_variants {
     ($name:ident { $($number:literal = $variant:ident $({ $($field:ident),* $(,)? })?),* $(,)? }) => {

@@ -1,4 +1,4 @@
-//! Digests: what names a blob.
+//! Content digests, which identify blobs.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -6,19 +6,19 @@ use std::str::FromStr;
 
 use crate::codec::{Decode, DecodeError, Encode, Reader};
 
-/// The hash functions that the store is keyed by. Both are 32 bytes long, so
-/// the function is never to be guessed from a digest.
+/// The hash functions that the store supports. Both produce 32 bytes, so the function cannot be
+/// inferred from a digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DigestFunction {
-    /// What the farm itself uses everywhere.
+    /// The function that Steading uses for all of its own data.
     #[default]
     Blake3,
-    /// What REAPI clients use that know nothing else.
+    /// For Remote Execution API clients that support only SHA-256.
     Sha256,
 }
 
 impl DigestFunction {
-    /// The name in REAPI resource names and in the store's folders.
+    /// The function's name in REAPI resource names and in the store's directory names.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Blake3 => "blake3",
@@ -29,17 +29,18 @@ impl DigestFunction {
 
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
-/// Names a blob: its 32-byte hash and its size. The size is part of the name,
-/// so that a reader can bound what it accepts before it reads a byte.
+/// Identifies a blob by its 32-byte hash and its size. Including the size lets a reader enforce
+/// limits before reading any data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest {
-    /// BLAKE3 unless the context says another function.
+    /// A BLAKE3 hash, unless the context specifies another function.
     pub hash: [u8; 32],
-    /// Bytes.
+    /// The blob's size in bytes.
     pub size: u64,
 }
 
-/// Why a string is not a [`Digest`]. Always the sender's mistake: never worth a retry.
+/// The reason why a string is not a valid [`Digest`]. This is always a client error, so retrying
+/// cannot help.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseDigestError {
     #[error("no `/` between hash and size")]
@@ -53,12 +54,13 @@ pub enum ParseDigestError {
 }
 
 impl Digest {
-    /// Bytes of all of these. Anybody may name a size that no blob has, so the sum saturates.
+    /// The total size of the blobs in bytes. The sum saturates, because a client can claim any
+    /// size.
     pub fn size_of_all(all: &[Self]) -> u64 {
         all.iter().fold(0, |sum, it| sum.saturating_add(it.size))
     }
 
-    /// The hash in 64 lower-case hexadecimal digits.
+    /// Formats the hash as 64 lowercase hexadecimal digits.
     pub fn hash_hex(&self) -> String {
         let digit = |half: u8| char::from(DIGITS[usize::from(half)]);
         let mut text = String::with_capacity(64);
@@ -69,11 +71,11 @@ impl Digest {
         text
     }
 
-    /// Reads a hash in 64 lower-case hexadecimal digits.
+    /// Parses a hash of 64 lowercase hexadecimal digits.
     ///
     /// # Errors
     ///
-    /// [`ParseDigestError::Hash`] for any other text.
+    /// Returns [`ParseDigestError::Hash`] for any other input.
     pub fn from_hex(hash: &str, size: u64) -> Result<Self, ParseDigestError> {
         let bytes = hash.as_bytes();
         if bytes.len() != 64 {
@@ -87,7 +89,8 @@ impl Digest {
     }
 }
 
-/// By a table: no processor guesses whether a hash's next digit is a letter.
+/// Decodes one hexadecimal digit. A lookup table avoids a branch that the CPU could not predict for
+/// random hashes.
 fn nibble(digit: u8) -> Result<u8, ParseDigestError> {
     const VALUES: [Option<u8>; 256] = {
         let (mut values, mut value) = ([None; 256], 0);
@@ -120,8 +123,8 @@ impl FromStr for Digest {
         let is_padded = size.len() > 1 && size.starts_with(['0', '+']);
         let size = size.parse().map_err(ParseDigestError::Size)?;
         let digest = Self::from_hex(&hash.to_ascii_lowercase(), size)?;
-        // `AB…/+7` names the same blob as `ab…/7`, and two spellings of one blob
-        // would be two cache entries.
+        // Reject non-canonical forms such as `AB…/+7` for `ab…/7`, which would give one blob two
+        // cache entries.
         if is_padded || hash.bytes().any(|byte| byte.is_ascii_uppercase()) {
             return Err(ParseDigestError::NotCanonical(digest));
         }
@@ -143,7 +146,7 @@ impl Decode for Digest {
     }
 }
 
-/// Whether git could name a commit so: by all digits of its SHA-1 or SHA-256, in either case.
+/// Whether `text` is a full SHA-1 or SHA-256 commit ID, in uppercase or lowercase.
 pub fn is_commit(text: &str) -> bool {
     [40, 64].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -1,11 +1,11 @@
-//! Where people keep their repositories, and the CI that comes with that.
+//! The kinds of Git hosting server (forge) that Steading integrates with.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::codec::variants;
 
-/// A kind of server that has jobs for runners.
+/// A kind of Git hosting server with its own CI system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Forge {
     GitHub,
@@ -16,7 +16,7 @@ pub enum Forge {
 variants! { Forge { 0 = GitHub, 1 = Forgejo, 2 = Gitea } }
 
 impl Forge {
-    /// Its word on the command line and in documents.
+    /// The lowercase name used on the command line and in JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::GitHub => "github",
@@ -26,14 +26,14 @@ impl Forge {
     }
 }
 
-/// Its name in a sentence.
+/// Formats the product name, such as `GitHub`.
 impl fmt::Display for Forge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
 }
 
-/// The word names no [`Forge`].
+/// The string is not the name of a [`Forge`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown forge `{0}`: expected github, forgejo or gitea")]
 pub struct ParseForgeError(String);

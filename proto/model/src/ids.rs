@@ -1,5 +1,5 @@
-//! Typed ids. All are counters in the replicated state: a larger id is always
-//! the later one, and none is ever used twice.
+//! Typed IDs. Each is a counter in the replicated state, so a larger ID is always newer and no ID
+//! is ever reused.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use crate::codec::{Decode, DecodeError, Encode, Reader};
 
-/// Why a string is not an id. Always the sender's mistake.
+/// The reason why a string is not a valid ID. This is always a client error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseIdError {
     #[error("expected `{prefix}-NUMBER`")]
@@ -27,18 +27,19 @@ macro_rules! ids {
         pub struct $name(u64);
 
         impl $name {
-            /// The id that counter value `counter` stands for. For decoders and counters only.
+            /// Creates an ID from its counter value. Only decoders and ID allocators should call
+            /// this.
             pub const fn from_counter(counter: u64) -> Self {
                 Self(counter)
             }
 
-            /// The counter value behind the id, for encoders.
+            /// The ID's counter value, for encoders.
             pub const fn counter(self) -> u64 {
                 self.0
             }
 
-            /// The id after this one. Ids are counted inside the replicated state, so
-            /// they need no randomness, and a larger id is always the later one.
+            /// The next ID in sequence. IDs are allocated by the replicated state machine, so they
+            /// need no randomness.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -54,7 +55,7 @@ macro_rules! ids {
         impl FromStr for $name {
             type Err = ParseIdError;
 
-            /// Reads `PREFIX-NUMBER`, and the bare number that people type.
+            /// Parses `PREFIX-NUMBER`, or just `NUMBER` for convenience on the command line.
             fn from_str(text: &str) -> Result<Self, ParseIdError> {
                 let digits = text.strip_prefix(concat!($prefix, "-")).unwrap_or(text);
                 if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -82,20 +83,22 @@ macro_rules! ids {
 }
 
 ids! {
-    /// One accepted submission of a pipeline at one source tree.
+    /// Identifies a run, which is one accepted submission of a workflow for one source tree.
     RunId = "run";
-    /// A node of a run's DAG. Unique in the whole farm, not only in its run.
+    /// Identifies a job. Job IDs are unique across the farm, not only within a run.
     JobId = "job";
-    /// A registered agent, the same over all its restarts.
+    /// Identifies a registered agent. The ID stays the same across restarts.
     AgentId = "agent";
-    /// One start of an agent, registered after it killed what an earlier start left.
+    /// Identifies one start of an agent process. The agent registers a new incarnation after
+    /// killing the processes left by the previous one.
     Incarnation = "incarnation";
-    /// Counts leases. The fencing token: a report under any other epoch than the
-    /// current one is stale and changes nothing.
+    /// A lease's sequence number, used as a fencing token. A report with any epoch other than the
+    /// current one is stale and has no effect.
     Epoch = "epoch";
-    /// A project, and not the next one of its name.
+    /// Identifies a project. A later project that reuses the name gets a different ID.
     ProjectId = "project";
-    /// A member of the coordinator's Raft group. Minted when the disk is.
+    /// Identifies a member of the coordinators' Raft group. The ID is created together with the
+    /// replica's on-disk state.
     ReplicaId = "replica";
 }
 

@@ -1,18 +1,18 @@
-//! Labels that no person writes, and that placement knows by name.
+//! Agent labels that Steading assigns itself and that job placement treats specially.
 
-/// A label of agents that run actions of others. Jobs with such actions ask for it: an older
-/// agent would refuse their steps.
+/// Label of agents that can run third-party actions. Jobs with such actions require this label,
+/// because an older agent would reject their steps.
 pub const ACTIONS_LABEL: &str = "steading.actions";
 
-/// A label of agents that run containers, for whom such jobs may.
+/// Label of agents that can run containers. Jobs that use containers require this label.
 pub const CONTAINERS_LABEL: &str = "steading.containers";
 
-/// A label of agents that run actions of others, and have no node for those in JavaScript.
+/// Label of agents that can run third-party actions but lack Node.js for JavaScript actions.
 pub const NO_NODE_LABEL: &str = "steading.no-node";
 
-/// A label of agents without bash.
+/// Label of agents that lack bash.
 pub const NO_BASH_LABEL: &str = "steading.no-bash";
 
-/// A label of agents that serve only the project of their first job. Their jobs run as the agent's
-/// own user, and so can read what the jobs of another project would receive.
+/// Label of agents that serve only the project of their first job. Their jobs run as the agent's
+/// own user, and could therefore read data meant for another project's jobs.
 pub const ONE_PROJECT_LABEL: &str = "steading.one-project";

@@ -1,9 +1,8 @@
-//! The nouns of the farm as plain Rust: ids, digests, time, limits, and what
-//! one piece of work is and how it ended.
+//! Domain types shared by all Steading crates: IDs, digests, timestamps, limits, and job attempts
+//! with their outcomes.
 //!
-//! No I/O, no serialisation framework, no clock. [`codec`] is the one binary
-//! encoding of rows and proposals; the wire has its own types in
-//! `steading-proto`.
+//! The crate does no I/O, reads no clock and uses no serialization framework. [`codec`] is the
+//! binary encoding of rows and proposals. The wire types are separate, in `steading-proto`.
 
 pub mod codec;
 mod digest;

@@ -1,258 +1,269 @@
-//! Every bound that two crates must agree on, with its unit and its reason.
+//! Limits and timings that several crates must agree on.
 
-/// Longest name that a client may choose, bytes. Names are keys of the replicated state.
+/// Maximum length of a client-chosen name. Names are keys in the replicated state.
 pub const NAME_BYTES_MAX: usize = 200;
 
-/// Largest pipeline file, bytes. What GitHub accepts.
+/// Maximum size of a workflow file, as on GitHub.
 pub const PIPELINE_BYTES_MAX: usize = 1 << 20;
 
-/// Most pipelines that one pipeline calls, directly or not. What GitHub accepts. Together
-/// with the pipeline they have at most [`PIPELINE_BYTES_MAX`], for they travel in one message.
+/// Maximum number of reusable workflows that one workflow calls, directly or transitively, as on
+/// GitHub. All files are sent in one message, so together they must also fit in
+/// [`PIPELINE_BYTES_MAX`].
 pub const CALLED_FILES_MAX: usize = 50;
 
-/// Largest event payload, bytes.
+/// Maximum size of an event payload.
 pub const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// Most jobs in one run, all matrix legs counted.
+/// Maximum number of jobs in one run, counting every matrix leg.
 pub const JOBS_PER_RUN_MAX: usize = 10_000;
 
-/// Most legs of one matrix. What GitHub accepts.
+/// Maximum number of legs in one matrix, as on GitHub.
 pub const MATRIX_LEGS_MAX: usize = 256;
 
-/// Most steps in one job. What GitHub accepts, rounded down.
+/// Maximum number of steps in one job. This is GitHub's limit, rounded down.
 pub const STEPS_PER_JOB_MAX: usize = 1_000;
 
-/// Most steps of a job that run in the background at once; more wait for their turn. As on GitHub.
+/// Maximum number of a job's background steps that run at once, as on GitHub. Further steps wait.
 pub const BACKGROUND_STEPS_MAX: usize = 10;
 
-/// Most jobs in one proposal; larger runs are admitted in chunks and then sealed.
-/// At 1 KiB a job a chunk stays below [`PROPOSAL_BYTES_MAX`].
+/// Maximum number of jobs in one Raft proposal. A larger run is admitted in chunks and then sealed.
+/// At 1 KiB per job, a chunk stays below [`PROPOSAL_BYTES_MAX`].
 pub const JOBS_PER_PROPOSAL_MAX: usize = 256;
 
-/// Largest encoded proposal, bytes.
+/// Maximum encoded size of a Raft proposal.
 pub const PROPOSAL_BYTES_MAX: usize = 512 << 10;
 
-/// Largest encoded job row, bytes. Whatever is longer is named by digest.
+/// Maximum encoded size of a job's row. Larger data is stored as a blob and referenced by digest.
 pub const JOB_ROW_BYTES_MAX: usize = 1 << 10;
 
-/// Of [`JOB_ROW_BYTES_MAX`], what a job needs besides its definition, bytes: its
-/// lease and times, and its outcome with [`OUTCOME_MESSAGE_BYTES_MAX`].
+/// The part of [`JOB_ROW_BYTES_MAX`] that is reserved for data added after admission: the lease,
+/// the timestamps, and an outcome with a message of [`OUTCOME_MESSAGE_BYTES_MAX`].
 pub const JOB_ROW_GROWTH_BYTES_MAX: usize = 480;
 
-/// Longest name of a pool, bytes. A job's row may hold one.
+/// Maximum length of a pool name, which may be stored in a job's row.
 pub const POOL_NAME_BYTES_MAX: usize = 64;
 
-/// Longest name of a concurrency group, bytes; longer ones are told apart by a digest.
+/// Maximum stored length of a concurrency group name. Longer names are distinguished by a digest.
 pub const GROUP_NAME_BYTES_MAX: usize = 100;
 
-/// Of a job's attempts, how many are remembered besides the last.
+/// Maximum number of earlier attempts that are kept for a job, in addition to the latest.
 pub const ATTEMPTS_KEPT_MAX: u64 = 16;
 
-/// Most who wait in line for one concurrency group, where its members queue.
+/// Maximum number of runs or jobs waiting in one concurrency group with `queue: max`.
 pub const GROUP_PENDING_MAX: usize = 100;
 
-/// Longest line that says how a job ended, bytes; the rest is cut.
+/// Maximum length of a job's outcome message. Longer messages are truncated.
 pub const OUTCOME_MESSAGE_BYTES_MAX: usize = 200;
 
-/// Largest definition of a run (its names, mostly), bytes.
+/// Maximum encoded size of a run's definition, which consists mostly of names.
 pub const RUN_DEFINITION_BYTES_MAX: usize = 4 << 10;
 
-/// Longest reason for a cancel, bytes; the rest is cut.
+/// Maximum length of a cancellation reason. Longer reasons are truncated.
 pub const CANCEL_REASON_BYTES_MAX: usize = 200;
 
-/// Most runs in the state, finished ones counted: beyond it no run is admitted.
+/// Maximum number of runs in the replicated state, including finished runs. Further runs are
+/// rejected.
 pub const RUNS_MAX: usize = 100_000;
 
-/// Most jobs in the state, finished ones counted: at a KiB or less each they must
-/// fit into memory.
+/// Maximum number of jobs in the replicated state, including finished jobs. At up to 1 KiB each,
+/// they must fit in memory.
 pub const JOBS_MAX: usize = 2_000_000;
 
-/// Most replicas that the state knows, removed ones counted. Beyond it the longest
-/// removed is forgotten.
+/// Maximum number of replicas in the replicated state, including removed replicas. Beyond this
+/// limit, the earliest removed replica is dropped.
 pub const REPLICAS_MAX: usize = 32;
 
-/// Most agents that the state knows. Beyond it the longest retired is forgotten.
+/// Maximum number of agents in the replicated state. Beyond this limit, the earliest retired agent
+/// is dropped.
 pub const AGENTS_MAX: usize = 10_000;
 
-/// Largest encoded agent, bytes.
+/// Maximum encoded size of an agent's row.
 pub const AGENT_ROW_BYTES_MAX: usize = 16 << 10;
 
-/// Most artifacts of one run.
+/// Maximum number of artifacts in one run.
 pub const ARTIFACTS_PER_RUN_MAX: usize = 2_000;
 
-/// Most claims that one lease holds or waits for. Steps run one after another, so
-/// that one is the rule.
+/// Maximum number of cache claims that one lease holds or waits for. A lease normally has one,
+/// because steps run sequentially.
 pub const CLAIMS_PER_LEASE_MAX: usize = 64;
 
-/// Most runs that one proposal retires.
+/// Maximum number of runs that one proposal retires.
 pub const RUNS_PER_RETIREMENT_MAX: usize = 256;
 
-/// How much longer than another a job must have waited to go before it, for each step
-/// that its priority is smaller by, milliseconds. So the longest that the highest priority
-/// can keep a job waiting is bounded.
+/// The queue time that one priority point is worth. A job overtakes a higher-priority job after
+/// waiting this much longer per point, which bounds how long a job can be starved.
 pub const PRIORITY_STEP_MS: i64 = 60_000;
 
-/// Largest priority of a job either way: whoever submits can put it an hour ahead of others,
-/// and no further.
+/// Maximum absolute value of a job's priority. A submitter can therefore move a job at most one
+/// hour ahead of others.
 pub const PRIORITY_MAX: i32 = 60;
 
-/// Most runs of one bridge that go on at once.
+/// Maximum number of concurrent runs for one bridge.
 pub const BRIDGE_RUNS_MAX: u32 = 5_000;
 
-/// Most labels that a job may ask for, or an agent may have.
+/// Maximum number of labels that a job requires or an agent has.
 pub const LABELS_MAX: usize = 32;
 
-/// Most assignments in one proposal.
+/// Maximum number of job assignments in one proposal.
 pub const ASSIGNMENTS_PER_PROPOSAL_MAX: usize = 512;
 
-/// Infrastructure retries of one job. A job that kills every agent it lands on must end.
+/// Maximum number of times that a job is retried after infrastructure failures. This stops a job
+/// that crashes every agent it runs on.
 pub const INFRASTRUCTURE_RETRIES_MAX: u32 = 5;
 
-/// Preemptions after which a job ends that is preempted once more: one that takes longer than
-/// its machines ever last must end, too.
+/// Maximum number of times that a job is retried after preemption. This stops a job that takes
+/// longer than its spot machines ever last.
 pub const PREEMPTIONS_MAX: u32 = 30;
 
-/// How long a lease lasts in the leader's memory, milliseconds, counted from the
-/// acknowledged renewal.
+/// How long the leader considers a lease valid after acknowledging its last renewal.
 pub const LEASE_MS: u64 = 15_000;
 
-/// How long the agent counts on its lease, milliseconds from the *sending* of the
-/// accept or renewal that was acknowledged. Shorter than [`LEASE_MS`] by what
-/// covers a clock-rate error of 5 % and a second to stop the processes.
+/// How long an agent considers its lease valid, measured from when it *sent* the last acknowledged
+/// accept or renewal. The margin to [`LEASE_MS`] covers a 5% clock rate error plus one second to
+/// stop the job's processes.
 pub const LEASE_AGENT_MS: u64 = 12_000;
 
-/// How often an agent renews, milliseconds: a lease survives two lost renewals.
+/// The interval between an agent's lease renewals. A lease survives two lost renewals.
 pub const RENEW_PERIOD_MS: u64 = 3_000;
 
-/// How long a job whose deadline passed stays frozen before it is killed, milliseconds.
+/// How long a job stays frozen after its lease deadline has passed, before it is killed.
 pub const FROZEN_MS_MAX: u64 = 600_000;
 
-/// From INT to TERM for a step that is cancelled or out of time, milliseconds: what GitHub's
-/// runner gives.
+/// The delay between SIGINT and SIGTERM for a cancelled or timed-out step, as in GitHub's runner.
 pub const INTERRUPT_GRACE_MS: u64 = 7_500;
 
-/// From there to KILL, milliseconds, likewise.
+/// The delay between SIGTERM and SIGKILL for a cancelled or timed-out step, as in GitHub's runner.
 pub const TERM_GRACE_MS: u64 = 2_500;
 
-/// From TERM to KILL where the machine is about to go, milliseconds.
+/// The delay between SIGTERM and SIGKILL when the machine is about to shut down.
 pub const KILL_GRACE_MS: u64 = 3_000;
 
-/// How long a request id is remembered, milliseconds.
+/// How long a request ID is stored for deduplication.
 pub const REQUEST_ID_TTL_MS: u64 = 24 * 3_600_000;
 
-/// Most remembered request ids. A full table refuses instead of forgetting early.
+/// Maximum number of stored request IDs. When the table is full, new requests are rejected instead
+/// of evicting IDs early.
 pub const REQUEST_IDS_MAX: usize = 1_000_000;
 
-/// Most finished runs that the state keeps; the oldest is retired first.
+/// Maximum number of finished runs in the replicated state. The oldest run is retired first.
 pub const FINISHED_RUNS_MAX: usize = 10_000;
 
-/// Most waiters of one claim.
+/// Maximum number of jobs that wait for one cache claim.
 pub const CLAIM_WAITERS_MAX: usize = 10_000;
 
-/// Largest log of one step, bytes; what comes after is dropped, and that is said.
+/// Maximum size of one step's log. Further output is dropped, and the log notes the truncation.
 pub const STEP_LOG_BYTES_MAX: u64 = 256 << 20;
 
-/// Largest log chunk in one message, bytes.
+/// Maximum size of the log chunk in one message.
 pub const LOG_CHUNK_BYTES_MAX: usize = 256 << 10;
 
-/// Blobs up to this many bytes travel in batches, larger ones are streamed.
-/// Below tonic's 4 MiB with room for the framing.
+/// Blobs up to this size are sent in batch requests, and larger blobs are streamed. This leaves
+/// space for framing within tonic's 4 MiB message limit.
 pub const BATCH_BYTES_MAX: usize = 3 << 20;
 
-/// Largest string that a job output may be, bytes. What GitHub accepts.
+/// Maximum size of one job output, as on GitHub.
 pub const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
-/// Largest step summary, bytes. What GitHub accepts.
+/// Maximum size of a step summary, as on GitHub.
 pub const SUMMARY_BYTES_MAX: usize = 1 << 20;
 
-/// Stages of actions before the first step and after the last one are numbered from here, as
-/// steps of the job are below: positions in what the job shows, and log streams.
+/// The first step index for stages, which are the pre and post steps of actions. A job's own steps
+/// have lower indexes. An index is both a position in the job's result and a log stream number.
 pub const STAGES_FROM: u32 = STEPS_PER_JOB_MAX as u32;
 
-/// Those before the first step are numbered from here; older agents count them with the others.
+/// The first step index for pre stages, which run before the job's first step. Older agents number
+/// pre and post stages together.
 pub const FIRST_STAGES_FROM: u32 = 2 * STAGES_FROM;
 
-/// Most stages: one before and one after each step, and that of the job's containers.
+/// Maximum number of stages in a job: one pre and one post stage per step, plus one for the job's
+/// containers.
 pub const STAGES_PER_JOB_MAX: usize = 2 * STEPS_PER_JOB_MAX + 1;
 
-/// Sorts steps, stages and their log streams as they have their turns, with the job's own stream last.
+/// Returns a key that sorts step indexes and log streams in execution order: pre stages, steps,
+/// post stages, and finally the job's own stream.
 pub fn turn_of(index: u32) -> impl Ord {
     (!(FIRST_STAGES_FROM..JOB_LOG_STREAM).contains(&index), index)
 }
 
-/// The log stream of what belongs to no step: set-up, the end of the job.
+/// The log stream for output that belongs to no step, such as job setup and teardown.
 pub const JOB_LOG_STREAM: u32 = 65_535;
 
-/// How long a member's certificate lasts, milliseconds. `apply` counts with it, so another value takes a feature level.
-/// Renewal is due by a life that includes the day of backdating: at 12 hours or less, at once.
+/// The lifetime of a member's certificate. The state machine depends on this value, so changing it
+/// needs a new feature level.
+///
+/// The renewal time is computed from the validity period, which is backdated by a day. With a
+/// lifetime of 12 hours or less, a new certificate would be due for renewal immediately.
 pub const CERTIFICATE_MS: u64 = 24 * 3_600_000;
 
-/// How long the certificate lasts at most that a token of another system is exchanged for, milliseconds.
+/// Maximum lifetime of a guest certificate, which is issued in exchange for another system's
+/// identity token.
 pub const GUEST_MS_MAX: u64 = 15 * 60_000;
 
-/// How long after its last certificate was over a key still gets a new one, milliseconds: less one
-/// day, 30 days after it was last used.
+/// How long after its last certificate expired a key can still be renewed. With the one-day
+/// certificate lifetime, this is 30 days after the last renewal.
 pub const RETURN_MS: u64 = 29 * 24 * 3_600_000;
 
-/// Longest life of a join token, milliseconds.
+/// Maximum lifetime of a join token.
 pub const TOKEN_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-/// Most keys that one join token lets in. Each is remembered with the token.
+/// Maximum number of keys that can join with one token. Each key is stored with the token.
 pub const TOKEN_USES_MAX: u32 = 500;
 
-/// Most join tokens that are not over.
+/// Maximum number of unexpired join tokens.
 pub const TOKENS_MAX: usize = 1_000;
 
-/// Most members whose certificates may still be good.
+/// Maximum number of members whose certificates may still be valid.
 pub const MEMBERS_MAX: usize = 50_000;
 
-/// Most entries of the deny-list. A full one refuses instead of forgetting.
+/// Maximum number of deny list entries. When the list is full, new entries are rejected instead of
+/// evicting old ones.
 pub const DENIED_MAX: usize = 10_000;
 
-/// Most CAs of coordinators, retired ones counted; those are forgotten first.
+/// Maximum number of coordinator CAs, including retired CAs, which are dropped first.
 pub const AUTHORITIES_MAX: usize = 64;
 
-/// Largest row of one CA, bytes: its certificate and the five above it.
+/// Maximum size of a CA's row, which holds its certificate and up to five issuer certificates.
 pub const AUTHORITY_BYTES_MAX: usize = 16 << 10;
 
-/// Longest name of a new project, bytes.
+/// Maximum length of a new project's name.
 pub const PROJECT_NAME_BYTES_MAX: usize = 64;
 
-/// Most repositories of a project, and most patterns of trusted refs.
+/// Maximum number of a project's repositories, and of its trusted ref patterns.
 pub const PROJECT_PATTERNS_MAX: usize = 32;
 
-/// Jobs of a project that may wait, unless it has another limit.
+/// The default limit on a project's queued jobs.
 pub const QUEUED_JOBS_DEFAULT: u32 = 20_000;
 
-/// Largest secret or variable, bytes: GitHub's limit.
+/// Maximum size of one secret or variable, as on GitHub.
 pub const VALUE_BYTES_MAX: usize = 48 << 10;
 
-/// What its seal adds to a secret, bytes at most.
+/// Maximum overhead that encryption adds to a secret.
 pub const SEAL_BYTES: usize = 64;
 
-/// All secrets of a project, bytes: they fit into one offer.
+/// Maximum total size of a project's secrets, so that they fit in one job offer to an agent.
 pub const SECRETS_BYTES_MAX: usize = 1 << 20;
 
-/// All variables of a project, bytes: GitHub's limit for a run.
+/// Maximum total size of a project's variables. This is GitHub's limit for a run.
 pub const VARIABLES_BYTES_MAX: usize = 256 << 10;
 
-/// Most workflow files of a commit.
+/// Maximum number of workflow files in a commit.
 pub const WORKFLOWS_MAX: usize = 100;
 
-/// Longest ref of an event, bytes.
+/// Maximum length of an event's ref.
 pub const REF_BYTES_MAX: usize = 300;
 
-/// Most heads that one proposal moves, and most reports that one settles.
+/// Maximum number of ref heads that one proposal updates.
 pub const HEADS_PER_PROPOSAL_MAX: usize = 1_000;
 pub const REPORTS_PER_PROPOSAL_MAX: usize = 256;
 
-/// The longest head of the text that has at most so many bytes: it ends between two characters.
+/// Truncates `text` to at most `bytes_max` bytes at a character boundary.
 pub fn head(text: &str, bytes_max: usize) -> &str {
     let end = (0..=bytes_max.min(text.len())).rfind(|&end| text.is_char_boundary(end));
     &text[..end.unwrap_or(0)]
 }
 
-/// A message in at most so many bytes, of which there are six or more. Its middle goes: its end has the cause, or what to do.
+/// Shortens a message to `bytes_max` bytes, which must be at least 6. The middle is removed,
+/// because the end usually holds the cause or the remedy.
 pub fn shortened(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();

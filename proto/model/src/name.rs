@@ -1,4 +1,5 @@
-//! Names that clients choose. Parsed at the edge; inside, the type is the proof.
+//! Validated names that clients choose. A name is validated once when parsed, and the type
+//! guarantees validity from then on.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +10,7 @@ use crate::ids::ProjectId;
 use crate::limits::{NAME_BYTES_MAX, head};
 use crate::tenancy::Trust;
 
-/// Why a string is not a name. Always the sender's mistake.
+/// The reason why a string is not a valid name. This is always a client error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseNameError {
     #[error("the {what} is empty")]
@@ -30,7 +31,6 @@ macro_rules! names {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// The name as it was given.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -66,18 +66,19 @@ macro_rules! names {
 }
 
 names! {
-    /// The unit of tenancy.
+    /// The name of a project, which is the unit of tenancy.
     ProjectName = "project name";
-    /// Who asks, from the authenticated identity.
+    /// The name of an authenticated caller.
     Principal = "principal";
-    /// Makes a client's mutation idempotent: the same id with the same body has
-    /// one effect and one answer.
+    /// A client-chosen ID that makes a mutation idempotent. Repeating a request with the same ID
+    /// and body returns the same response and has no further effect.
     RequestId = "request id";
 }
 
 impl ProjectName {
-    /// Names a scope of the cache, which stands where a project's name did: `@7`, or one below it
-    /// for a branch, of whose name letters and digits count.
+    /// Builds the name of a cache scope, which is stored in place of a project name. The name is
+    /// `@7` for project 7. A branch's scope appends the trust level and the branch name's letters
+    /// and digits.
     pub fn scope(project: ProjectId, below: Option<(Trust, &str)>) -> Self {
         let mut name = format!("@{}", project.counter());
         if let Some((trust, branch)) = below {
@@ -87,30 +88,30 @@ impl ProjectName {
         Self(name.into())
     }
 
-    /// Whether it begins as scopes do, and so is no name of a project.
+    /// Whether this is the name of a cache scope rather than of a project.
     pub fn is_scope(&self) -> bool {
         self.0.starts_with('@')
     }
 }
 
 impl Principal {
-    /// Who did what the farm does by itself. No certificate has this name.
+    /// The principal for actions that the farm takes by itself. No certificate can have this name.
     pub fn farm() -> Self {
         Self("farm:itself".into())
     }
 
-    /// Whose the runs are that bridges hire. No certificate has this name.
+    /// The principal that owns the runs created by bridges. No certificate can have this name.
     pub fn bridge() -> Self {
         Self("farm:bridge".into())
     }
 
-    /// Whose the runs are that events of forges start. No certificate has this name.
+    /// The principal that owns the runs started by forge events. No certificate can have this name.
     pub fn event() -> Self {
         Self("farm:event".into())
     }
 
-    /// Whether grants say what it may do: it is neither an admin's name, nor that of who reaches a
-    /// coordinator on its own machine.
+    /// Whether this is an ordinary client, whose permissions come from grants. False for admins and
+    /// for local callers on a coordinator's machine.
     pub fn is_client(&self) -> bool {
         !self.0.contains(':') && self.as_str() != "local"
     }

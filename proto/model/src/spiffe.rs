@@ -1,4 +1,4 @@
-//! Who somebody is: `spiffe://CLUSTER/ROLE/ID`, the one name in a certificate.
+//! SPIFFE IDs of the form `spiffe://CLUSTER/ROLE/ID`, which identify the holder of a certificate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,14 +8,14 @@ use crate::limits::NAME_BYTES_MAX;
 
 const SCHEME: &str = "spiffe://";
 
-/// What a caller may be. Which calls each may make stands in the coordinator's table.
+/// The kind of caller. The coordinator's authorization table defines which RPCs each role may call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// A replica of the coordinator.
+    /// A coordinator replica.
     Coordinator,
-    /// A machine that runs jobs. Its id is its name, and it speaks for itself only.
+    /// A machine that runs jobs. Its ID is the agent's name, and it may act only as that agent.
     Agent,
-    /// Whoever submits runs and looks at them: a person, or a CI system.
+    /// A user or CI system that submits and views runs.
     Client,
     /// A client that also operates the farm.
     Admin,
@@ -24,10 +24,9 @@ pub enum Role {
 variants! { Role { 1 = Coordinator, 2 = Agent, 3 = Client, 4 = Admin } }
 
 impl Role {
-    /// All of them.
     pub const ALL: [Self; 4] = [Self::Coordinator, Self::Agent, Self::Client, Self::Admin];
 
-    /// As it stands in a certificate.
+    /// The role's name as it appears in a certificate.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Coordinator => "coordinator",
@@ -55,7 +54,8 @@ impl FromStr for Role {
     }
 }
 
-/// Why a text names nobody. Whoever made the certificate is at fault.
+/// The reason why a string is not a valid SPIFFE ID. This indicates a mistake by the certificate's
+/// issuer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseSpiffeError {
     #[error("expected the form `spiffe://CLUSTER/ROLE/ID`")]
@@ -74,7 +74,7 @@ pub enum ParseSpiffeError {
     Id,
 }
 
-/// A member of a cluster: one role, one id.
+/// The identity of a cluster member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SpiffeId {
     cluster: String,
@@ -83,23 +83,26 @@ pub struct SpiffeId {
 }
 
 impl SpiffeId {
+    /// Validates the parts of an identity.
+    ///
     /// # Errors
     ///
-    /// [`ParseSpiffeError`] where a part has other characters than SPIFFE allows.
+    /// Returns [`ParseSpiffeError`] if a part is empty, is too long, or has characters that SPIFFE
+    /// forbids.
     pub fn new(cluster: &str, role: Role, id: &str) -> Result<Self, ParseSpiffeError> {
         let lower = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_.".contains(c);
         if !is_made_of(cluster, lower) {
             return Err(ParseSpiffeError::Cluster);
         }
         let any = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        // `.` and `..` would be other paths.
+        // Reject `.` and `..`, which would change the meaning of the URI path.
         if !is_made_of(id, any) || id.bytes().all(|byte| byte == b'.') {
             return Err(ParseSpiffeError::Id);
         }
         Ok(Self { cluster: cluster.to_owned(), role, id: id.to_owned() })
     }
 
-    /// The trust domain.
+    /// The cluster name, which is the SPIFFE trust domain.
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
@@ -108,7 +111,7 @@ impl SpiffeId {
         self.role
     }
 
-    /// Unique in its role and cluster.
+    /// The member's name, which is unique within its role and cluster.
     pub fn id(&self) -> &str {
         &self.id
     }

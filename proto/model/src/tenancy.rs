@@ -1,35 +1,37 @@
-//! What somebody may do in a project, and how far a run of it is believed.
+//! Types for isolating projects and runs: permissions, trust levels and cache namespaces.
 
 use std::fmt;
 
 use crate::codec::variants;
 use crate::ids::ProjectId;
 
-/// Before each label of a foreign run's job, and of an agent that takes such jobs.
+/// Prefix added to every label of an untrusted run's jobs, and to the labels of agents that accept
+/// such jobs.
 pub const FOREIGN_PREFIX: &str = "foreign/";
 
-/// The label as workflows and people write it.
+/// Strips the untrusted prefix, giving the label as it is written in workflows.
 pub fn plain_label(label: &str) -> &str {
     label.strip_prefix(FOREIGN_PREFIX).unwrap_or(label)
 }
 
-/// Whether agents that joined for this pool take nothing but strangers' jobs: `foreign`, `NAME-foreign`.
+/// Whether a pool's agents accept only untrusted jobs. Such pools are named `foreign` or
+/// `NAME-foreign`.
 pub fn is_foreign_pool(pool: &str) -> bool {
     pool.rsplit('-').next() == Some("foreign")
 }
 
-/// Whose jobs an agent takes.
+/// The trust levels of the jobs that an agent accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Takes {
-    /// Those of trusted and own runs.
+    /// Jobs of trusted and regular runs.
     Ordinary,
-    /// Those of foreign runs.
+    /// Jobs of untrusted runs.
     Foreign,
     Both,
 }
 
 impl Takes {
-    /// What it announces of the labels that it has.
+    /// The labels that an agent advertises, given its unprefixed labels.
     pub fn labels(self, plain: Vec<String>) -> Vec<String> {
         let foreign = plain.iter().map(|label| format!("{FOREIGN_PREFIX}{label}"));
         match self {
@@ -40,14 +42,14 @@ impl Takes {
     }
 }
 
-/// What a grant allows. Each includes those before it.
+/// A permission in a project. Each permission includes the preceding ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
-    /// To see runs, logs, artifacts and blobs.
+    /// View runs, logs, artifacts and blobs.
     Read,
-    /// To submit, cancel and retry runs.
+    /// Submit, cancel and retry runs.
     Run,
-    /// To change the project's grants, secrets, variables and trusted refs.
+    /// Change the project's grants, secrets, variables and trusted refs.
     Manage,
 }
 
@@ -63,14 +65,15 @@ impl fmt::Display for Right {
     }
 }
 
-/// Whose code a run executes. A caller's words can lower it, never raise it.
+/// The trust level of the code that a run executes. The submitter's options can lower the level but
+/// never raise it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trust {
-    /// A stranger's: a pull request of a fork, or of Dependabot.
+    /// Untrusted: a pull request from a fork or from Dependabot.
     Foreign,
-    /// That of anybody who may run something in the project.
+    /// Regular: code from anyone with the `run` permission in the project.
     Own,
-    /// That of a trusted ref, as somebody says whose word counts.
+    /// Trusted: a trusted ref, as verified by a forge or by a client with the `vouch` permission.
     Trusted,
 }
 
@@ -86,17 +89,19 @@ impl fmt::Display for Trust {
     }
 }
 
-/// Whose blobs and results of actions: a project's. A digest opens nothing in another space.
+/// A project's cache namespace for blobs and action results. A digest gives no access to data in
+/// another namespace.
 ///
-/// Written `@7`, by the project's number.
+/// The text form is `@7`, where 7 is the project's number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Space(u64);
 
 impl Space {
-    /// `@0`: where everybody's lay before the farm had projects, and where a client keeps its own.
+    /// The namespace `@0`. It holds data from before the farm had projects, and a client's own
+    /// local data.
     pub const UNDIVIDED: Self = Self(0);
 
-    /// As messages have it: 0 where there is no project.
+    /// Converts the number used in protocol messages, where 0 means no project.
     pub const fn from_number(number: u64) -> Self {
         Self(number)
     }
@@ -105,12 +110,12 @@ impl Space {
         self.0
     }
 
-    /// None for the undivided one.
+    /// The project that owns this namespace, or `None` for `UNDIVIDED`.
     pub const fn project(self) -> Option<ProjectId> {
         if self.0 == 0 { None } else { Some(ProjectId::from_counter(self.0)) }
     }
 
-    /// Reads the one spelling that it is written in.
+    /// Parses the canonical text form, such as `@7`.
     pub fn parse(text: &str) -> Option<Self> {
         let space = Self(text.strip_prefix('@')?.parse().ok()?);
         (space.to_string() == text).then_some(space)

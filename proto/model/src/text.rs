@@ -1,4 +1,4 @@
-//! Wording that the CLI, the web UI and the coordinator share.
+//! Text formatting shared by the CLI, the web UI and the coordinator.
 
 /// Formats a number with a noun that has a regular plural: `1 job`, `2 jobs`.
 pub fn counted(number: u64, noun: &str) -> String {

@@ -1,11 +1,11 @@
-//! Time as the replicated state knows it.
+//! Timestamps for the replicated state, and parsing and formatting of durations.
 
 use std::fmt;
 
 use crate::codec::{Decode, DecodeError, Encode, Reader};
 
-/// Milliseconds since the Unix epoch, as the leader stamped them: never goes
-/// back from one log entry to the next, and never read from a clock here.
+/// Milliseconds since the Unix epoch. In the replicated state, timestamps are assigned by the
+/// leader and never decrease from one log entry to the next. This type never reads a clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
@@ -20,22 +20,22 @@ impl Timestamp {
         self.0
     }
 
-    /// `duration_ms` milliseconds later, and the end of time where that overflows.
+    /// Adds `duration_ms` milliseconds, saturating on overflow.
     #[must_use]
     pub const fn plus_ms(self, duration_ms: u64) -> Self {
         Self(self.0.saturating_add(duration_ms))
     }
 
-    /// Milliseconds from `earlier` to this, zero where `earlier` is the later one.
+    /// The milliseconds elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub const fn since_ms(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// `2026-11-21 06:31:27`, UTC.
+    /// Formats the time in UTC, as in `2026-11-21 06:31:27`.
     pub fn date(self) -> String {
         let seconds = self.0 / 1000;
         let (days, time) = (seconds / 86_400, seconds % 86_400);
-        // Days to civil date: eras of 400 years, years that begin in March.
+        // Convert days to a calendar date, using 400-year eras and years that start in March.
         let shifted = days + 719_468;
         let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
         let year_of_era =
@@ -50,7 +50,8 @@ impl Timestamp {
     }
 }
 
-/// The seconds of `90s`, `15m`, `12h` or `7d`; none of any other text, and of too many.
+/// Parses a duration such as `90s`, `15m`, `12h` or `7d` into seconds. Returns `None` for invalid
+/// input or on overflow.
 pub fn duration_s(text: &str) -> Option<u64> {
     let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
     let (count, seconds) =
@@ -58,7 +59,7 @@ pub fn duration_s(text: &str) -> Option<u64> {
     count.parse::<u64>().ok()?.checked_mul(seconds)
 }
 
-/// A time as people read it: `8ms`, `1.2s`, `3m04s`, `2h05m`.
+/// Formats a duration for display, as in `8ms`, `1.2s`, `3m04s` or `2h05m`.
 pub fn duration_text(ms: u64) -> String {
     let seconds = ms / 1000;
     match ms {

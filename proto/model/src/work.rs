@@ -1,4 +1,4 @@
-//! What is leased, what it needs, and how it ended.
+//! Job attempts, their resource requirements and their outcomes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,12 +6,12 @@ use std::str::FromStr;
 use crate::codec::{record, variants};
 use crate::ids::JobId;
 
-/// One piece of leasable work: a job's attempt. Later also a bare action, which
-/// is why the job id is not used in its place.
+/// A unit of work that can be leased, which is one attempt of a job. It is a separate type from the
+/// job ID so that it can later cover standalone actions too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Work {
     pub job: JobId,
-    /// Counted from 1, over all reasons for another try.
+    /// The attempt number, starting at 1. Every kind of retry increments it.
     pub attempt: u32,
 }
 
@@ -23,7 +23,7 @@ impl fmt::Display for Work {
 
 record! { Work { job, attempt } }
 
-/// How a job, a step or a run ended, in the words of the workflow language.
+/// The final result of a step, job or run, with the same values as in GitHub Actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Conclusion {
     Success,
@@ -35,7 +35,7 @@ pub enum Conclusion {
 variants! { Conclusion { 0 = Success, 1 = Failure, 2 = Cancelled, 3 = Skipped } }
 
 impl Conclusion {
-    /// The word that expressions and `--json` use.
+    /// The name used in expressions and in `--json` output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Success => "success",
@@ -52,7 +52,7 @@ impl fmt::Display for Conclusion {
     }
 }
 
-/// The word is none of success, failure, cancelled, skipped.
+/// The string is not `success`, `failure`, `cancelled` or `skipped`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown conclusion `{0}`: expected success, failure, cancelled or skipped")]
 pub struct ParseConclusionError(String);
@@ -71,27 +71,27 @@ impl FromStr for Conclusion {
     }
 }
 
-/// Why an attempt did not succeed. Data, not an error: it decides whether
-/// another attempt is made, and whose budget that attempt uses.
+/// The reason why an attempt did not succeed. The class determines whether the job is retried, and
+/// which retry budget is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FailureClass {
-    /// A step failed: the user's own doing.
+    /// One of the user's steps failed.
     User,
-    /// The job's or a step's time was over.
+    /// The job or one of its steps timed out.
     Timeout,
-    /// Somebody cancelled, or a sibling's failure did.
+    /// The job was cancelled by a user or because a sibling job failed.
     Cancelled,
-    /// The agent died, or fell silent for longer than its lease.
+    /// The agent died, or was unreachable until its lease expired.
     AgentLost,
-    /// The agent's machine was taken away, with notice.
+    /// The agent's machine was reclaimed after a preemption notice.
     Preempted,
-    /// The job's image could not be had.
+    /// The job's container image could not be pulled.
     ImagePull,
-    /// A blob that the job needs could not be had.
+    /// Data that the job needs could not be fetched or uploaded.
     Cache,
-    /// The job asks for what this agent cannot do.
+    /// The job requires something that the agent does not support.
     Config,
-    /// The job used more memory than it may.
+    /// The job exceeded its memory limit.
     Oom,
 }
 
@@ -101,7 +101,7 @@ variants! { FailureClass {
 } }
 
 impl FailureClass {
-    /// Whether the farm tries again by itself, without using the user's attempts.
+    /// Whether the farm retries the job automatically, without using the job's own `retry` count.
     pub const fn is_infrastructure(self) -> bool {
         match self {
             Self::AgentLost | Self::Preempted | Self::ImagePull | Self::Cache => true,
@@ -109,12 +109,13 @@ impl FailureClass {
         }
     }
 
-    /// Whether its agent may be to blame.
+    /// Whether the failure may be the agent's fault.
     pub fn is_loss(self) -> bool {
         self.is_infrastructure() && self != Self::Preempted
     }
 
-    /// For people, who would look for the fault in a cache where an action's server is away.
+    /// A description for users. `Cache` gets a broader wording, because the class also covers an
+    /// unreachable server for an action.
     pub const fn in_words(self) -> &'static str {
         match self {
             Self::Cache => "fetch or upload error",
@@ -122,7 +123,7 @@ impl FailureClass {
         }
     }
 
-    /// The name in messages and JSON.
+    /// The name used in messages and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::User => "user",
@@ -144,7 +145,7 @@ impl fmt::Display for FailureClass {
     }
 }
 
-/// Whether a pool's machines may be taken away.
+/// Whether a pool's machines are on-demand or preemptible spot machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Provisioning {
     #[default]
@@ -154,22 +155,22 @@ pub enum Provisioning {
 
 variants! { Provisioning { 0 = OnDemand, 1 = Spot } }
 
-/// What a job thinks of machines that may be taken away. A job that says nothing runs
-/// wherever there is room.
+/// A job's preference for spot machines. A job without a preference runs on any machine with
+/// capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Spot {
-    /// There first, elsewhere where they have no room.
+    /// Use a spot machine if one has capacity, and otherwise any machine.
     Prefer,
-    /// There or nowhere.
+    /// Use only spot machines.
     Only,
-    /// Anywhere else.
+    /// Never use spot machines.
     Never,
 }
 
 variants! { Spot { 0 = Prefer, 1 = Only, 2 = Never } }
 
 impl Spot {
-    /// The word of the pipeline language.
+    /// The value of `x-steading.spot` in a workflow.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Prefer => "prefer",
@@ -178,7 +179,7 @@ impl Spot {
         }
     }
 
-    /// Whether a job that says this can run on such a machine.
+    /// Whether a job with this preference can run on a machine with the given provisioning.
     pub const fn admits(self, provisioning: Provisioning) -> bool {
         match (self, provisioning) {
             (Self::Prefer, _)
@@ -189,24 +190,23 @@ impl Spot {
     }
 }
 
-/// What a job takes of an agent, and what an agent has.
+/// An amount of CPU and memory, used for both a job's request and an agent's capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Resources {
-    /// Thousandths of a core.
+    /// CPU in thousandths of a core.
     pub cpu_milli: u32,
-    /// MiB.
     pub memory_mib: u32,
 }
 
 record! { Resources { cpu_milli, memory_mib } }
 
 impl Resources {
-    /// Whether `self` fits into `room`, in every dimension.
+    /// Whether `self` fits within `capacity` in every dimension.
     pub const fn fits(self, room: Self) -> bool {
         self.cpu_milli <= room.cpu_milli && self.memory_mib <= room.memory_mib
     }
 
-    /// Adds, saturating.
+    /// Adds each dimension, saturating on overflow.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {
@@ -215,7 +215,7 @@ impl Resources {
         }
     }
 
-    /// The larger one of each.
+    /// The maximum of each dimension.
     #[must_use]
     pub fn or_more(self, other: Self) -> Self {
         Self {
@@ -224,7 +224,7 @@ impl Resources {
         }
     }
 
-    /// Subtracts, down to zero.
+    /// Subtracts each dimension, saturating at zero.
     #[must_use]
     pub const fn minus(self, other: Self) -> Self {
         Self {
@@ -234,23 +234,23 @@ impl Resources {
     }
 }
 
-/// How many steps of an attempt ran, for summaries that need not read its result.
+/// The step counts of an attempt, which let summaries avoid reading the attempt's result blob.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StepCounts {
-    /// Steps that ran, cacheable or not.
+    /// Steps that were executed, whether or not they are cacheable.
     pub executed: u32,
     /// Steps whose result came from the cache.
     pub cached: u32,
-    /// Steps whose `if` said no.
+    /// Steps that were skipped because their `if` was false.
     pub skipped: u32,
-    /// Of the executed ones, those that declare a cache.
+    /// Executed steps that have cache settings.
     pub cacheable_executed: u32,
 }
 
 record! { StepCounts { executed, cached, skipped, cacheable_executed } }
 
 impl StepCounts {
-    /// Adds, saturating.
+    /// Adds each count, saturating on overflow.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {

@@ -1,4 +1,5 @@
-//! What coordinators and agents say to forges: JSON over HTTP, and `runner.v1` of Forgejo and Gitea.
+//! The HTTP client that coordinators and agents use to call forges, for both JSON APIs and the
+//! `runner.v1` protocol of Forgejo and Gitea.
 
 pub mod runner_v1;
 
@@ -11,21 +12,21 @@ pub use reqwest::{Method, RequestBuilder, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// How long a limit is waited out whose end is not told, seconds: the least that GitHub asks for, in "Rate limits for the
-/// REST API".
+/// How many seconds to wait after a rate limit that gives no reset time. This is the minimum in
+/// GitHub's "Rate limits for the REST API".
 const LIMITED_S: u64 = 60;
 
-/// Longest that a call may take unless it says otherwise, and that its connection may.
+/// Default timeout for a whole request.
 const CALL_MAX: Duration = Duration::from_secs(20);
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// Largest answer, bytes: a job comes with its event.
+/// Maximum size of a response body. The limit is large because a job includes its event payload.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// Of what a forge says of a refusal, so many characters are told.
+/// Maximum length of a forge's error message that is included in a `ForgeError`.
 const REASON_CHARS_MAX: usize = 300;
 
-/// Why a forge gave no answer of use. It never holds a token, nor an address's query.
+/// A failed request to a forge. The error never contains a token or a URL's query string.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForgeError {
     #[error("cannot reach {0}")]
@@ -35,7 +36,7 @@ pub enum ForgeError {
         call: String,
         status: u16,
         said: String,
-        /// How long to leave it alone, where a limit of calls was reached.
+        /// How long to wait before retrying, if a rate limit was hit.
         rest: Option<Duration>,
     },
     #[error("{0} is invalid or unsupported")]
@@ -43,7 +44,7 @@ pub enum ForgeError {
 }
 
 impl ForgeError {
-    /// The status of HTTP, where there was an answer.
+    /// The HTTP status, if the forge responded with an error.
     pub const fn status(&self) -> Option<u16> {
         match self {
             Self::Refused { status, .. } => Some(*status),
@@ -51,7 +52,7 @@ impl ForgeError {
         }
     }
 
-    /// Whether the same call may go well later.
+    /// Whether retrying the same request later may succeed.
     pub const fn is_passing(&self) -> bool {
         match self {
             Self::Away(_) | Self::Refused { rest: Some(_), .. } => true,
@@ -67,21 +68,22 @@ impl ForgeError {
         self.status() == Some(401) || self.says("unregistered runner")
     }
 
-    /// Whether a task's log is closed, or broken for good.
+    /// Whether the forge will accept no more rows for a task's log, because the log is closed or
+    /// permanently out of sync.
     pub fn takes_no_rows(&self) -> bool {
         self.says("archived") || self.says("is less than offset")
     }
 
-    /// Whether the refusal has these words.
+    /// Whether the forge's error message contains `words`.
     pub fn says(&self, words: &str) -> bool {
         matches!(self, Self::Refused { said, .. } if said.contains(words))
     }
 }
 
-/// What a server answered, whatever that was.
+/// An HTTP response with any status.
 #[derive(Debug)]
 pub struct Answer {
-    /// Method and address.
+    /// The request's method and URL, for error messages.
     call: String,
     pub status: u16,
     pub body: Vec<u8>,
@@ -90,23 +92,24 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Empty where there is none.
+    /// Returns a header's value, or an empty string if the header is missing.
     pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
     }
 
-    /// The same, where the server did what it was asked.
+    /// Returns the response if its status is 2xx.
     ///
     /// # Errors
     ///
-    /// What it refuses.
+    /// Returns `ForgeError::Refused` for any other status.
     pub fn good(self) -> Result<Self, ForgeError> {
         if (200..300).contains(&self.status) {
             return Ok(self);
         }
         let Self { call, status, body, rest, .. } = self;
         let said = reason(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body));
-        // GitHub's secondary limits may have no header, and the status of a right that is lacking.
+        // GitHub's secondary rate limits may come without a header, and with the same status as a
+        // missing permission.
         let is_limited = matches!(status, 403 | 429) && said.to_lowercase().contains("rate limit");
         let rest = rest.or(is_limited.then_some(Duration::from_secs(LIMITED_S)));
         Err(ForgeError::Refused { call, status, said, rest })
@@ -114,22 +117,25 @@ impl Answer {
 
     fn read<T: DeserializeOwned>(self) -> Result<T, ForgeError> {
         let Answer { call, body, .. } = self.good()?;
-        // GitHub's service for runners may begin with a byte order mark.
+        // Responses from GitHub's runner service may start with a byte order mark.
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
 
         let body = if body.trim_ascii().is_empty() { b"null" } else { body };
-        // What the parser says may quote a secret.
+        // Discard the JSON parser's message, which may quote a secret.
         serde_json::from_slice(body)
             .map_err(|_| ForgeError::Unreadable(format!("the response to {call}")))
     }
 }
 
-/// Begins a request. Certificates are those of the machine (`SSL_CERT_FILE`, `SSL_CERT_DIR`), proxies those of
-/// the environment. No redirection is followed: it would take a token elsewhere.
+/// Starts building a request.
+///
+/// The client uses the system's CA certificates (`SSL_CERT_FILE`, `SSL_CERT_DIR`) and the proxy
+/// settings from the environment. It never follows redirects, which could leak a token to another
+/// server.
 ///
 /// # Errors
 ///
-/// No client can be made.
+/// Fails if the HTTP client cannot be initialized.
 pub fn request(method: Method, url: &str) -> Result<RequestBuilder, ForgeError> {
     static CLIENT: OnceLock<Result<Client, String>> = OnceLock::new();
     let builder = || {
@@ -138,7 +144,8 @@ pub fn request(method: Method, url: &str) -> Result<RequestBuilder, ForgeError> 
         builder.connect_timeout(CONNECT_MAX).timeout(CALL_MAX)
     };
     let client = CLIENT.get_or_init(|| {
-        // A machine that knows no CAs can still ask a server without TLS.
+        // Fall back to an empty trust store, so that a machine without CA certificates can still
+        // use plain HTTP.
         let made = builder().build().or_else(|_| builder().tls_certs_only([]).build());
         made.map_err(|error| steading_base::in_one_line(&error))
     });
@@ -148,11 +155,11 @@ pub fn request(method: Method, url: &str) -> Result<RequestBuilder, ForgeError> 
     Ok(client.request(method, url))
 }
 
-/// Sends a request, and takes any answer.
+/// Sends a request and returns the response, whatever its status.
 ///
 /// # Errors
 ///
-/// None came, or it is too large.
+/// Fails if no response arrives or the body is too large.
 pub async fn send(request: RequestBuilder) -> Result<Answer, ForgeError> {
     let why = |error: reqwest::Error| steading_base::in_one_line(&error.without_url());
     let (client, request) = request.build_split();
@@ -177,18 +184,19 @@ pub async fn send(request: RequestBuilder) -> Result<Answer, ForgeError> {
     Ok(Answer { call, status, body, headers: std::mem::take(response.headers_mut()), rest })
 }
 
-/// Sends a request, and reads the JSON of a good answer; one without a body is `null`.
+/// Sends a request and parses the JSON body of a successful response. An empty body is treated as
+/// `null`.
 ///
 /// # Errors
 ///
-/// As [`send`], and what the server refuses.
+/// Same as [`send`]. Also fails for an error status or an invalid body.
 pub async fn ask<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, ForgeError> {
     send(request).await?.read()
 }
 
 fn reason(body: &[u8]) -> String {
     let json: Value = serde_json::from_slice(body).unwrap_or_default();
-    // `A.B.SomeException, A.B`
+    // `typeName` is a .NET type name such as `A.B.SomeException, A.B`. Keep only `SomeException`.
     let kind =
         json["typeName"].as_str().and_then(|name| name.split(',').next()?.rsplit('.').next());
     let said: Vec<&str> = [kind, json["message"].as_str(), json["error"]["message"].as_str()]

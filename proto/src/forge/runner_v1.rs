@@ -1,5 +1,8 @@
-//! `runner.v1`, by which runners get jobs of Forgejo and Gitea and report on them: Connect's unary calls,
-//! in protobuf's JSON. Names are those of `code.gitea.io/actions-proto-go` 0.6; a *task* is a job.
+//! A client for `runner.v1`, the protocol by which Forgejo and Gitea runners fetch jobs and report
+//! results.
+//!
+//! The protocol uses unary Connect calls with protobuf's JSON encoding. Names follow
+//! `code.gitea.io/actions-proto-go` 0.6, where a job is called a *task*.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +16,10 @@ use steading_model::Conclusion;
 
 use super::{ForgeError, Method, request, send};
 
-/// A runner that is registered for one task.
+/// The credentials of an ephemeral runner, which is registered for a single task.
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub struct Runner {
-    /// The forge's address, without a slash at its end.
+    /// The forge's base URL, without a trailing slash.
     #[serde(default)]
     pub server: String,
     #[serde(deserialize_with = "int64")]
@@ -25,37 +28,37 @@ pub struct Runner {
     pub token: String,
 }
 
-/// Without its token.
+/// Omits the token.
 impl std::fmt::Debug for Runner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Runner").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
-/// A job that the forge has given away.
+/// A job that the forge has assigned to a runner.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Task {
     #[serde(deserialize_with = "int64")]
     pub id: i64,
-    /// A workflow of this one job, with one leg of its matrix and without `needs`.
+    /// A workflow that contains only this job, with a single matrix leg and without `needs`.
     #[serde(deserialize_with = "bytes")]
     pub workflow_payload: Vec<u8>,
-    /// The `github` context, with tokens in it.
+    /// The `github` context, which includes tokens.
     pub context: serde_json::Map<String, Value>,
     pub secrets: BTreeMap<String, String>,
     pub vars: BTreeMap<String, String>,
     pub needs: BTreeMap<String, Need>,
 }
 
-/// Without its secrets.
+/// Omits the secrets.
 impl std::fmt::Debug for Task {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Task").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
-/// How a job ended that a task needs.
+/// The result and outputs of a job that the task depends on.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Need {
@@ -64,7 +67,7 @@ pub struct Need {
     pub result: Option<Conclusion>,
 }
 
-/// How far a task is. Times are milliseconds since the Unix epoch.
+/// The progress of a task. Times are milliseconds since the Unix epoch.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TaskState {
@@ -76,11 +79,11 @@ pub struct TaskState {
     pub steps: Vec<StepState>,
 }
 
-/// How far a step is, and which rows of the task's one log are its own.
+/// The progress of a step, and the range of rows that it occupies in the task's log.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StepState {
-    /// Its position, from 0.
+    /// The step's 0-based index.
     pub id: u32,
     #[serde(serialize_with = "write_result")]
     pub result: Option<Conclusion>,
@@ -92,7 +95,7 @@ pub struct StepState {
     pub log_length: u64,
 }
 
-/// One line of a log, without its end.
+/// One log line, without the trailing newline.
 #[derive(Clone, Debug, Serialize)]
 pub struct LogRow {
     #[serde(serialize_with = "time")]
@@ -101,11 +104,13 @@ pub struct LogRow {
 }
 
 impl Runner {
-    /// Registers one that takes a single task with this label. `token`: the forge's for registrations.
+    /// Registers an ephemeral runner that accepts one task with this label. `token` is the forge's
+    /// registration token.
     ///
     /// # Errors
     ///
-    /// As all calls here: [`ForgeError`], and see [`ForgeError::is_gone`].
+    /// Returns [`ForgeError`], like all calls in this module. See also
+    /// [`ForgeError::is_runner_deleted`].
     pub async fn register(
         server: &str,
         token: &str,
@@ -125,11 +130,12 @@ impl Runner {
         Ok(Self { server: nobody.server, ..runner })
     }
 
-    /// A task, if one waits. Forgejo answers a repetition with the same task; Gitea's is lost with its answer.
+    /// Fetches a waiting task, if any. If the response is lost, Forgejo returns the same task on a
+    /// retry, whereas Gitea loses the task.
     ///
     /// # Errors
     ///
-    /// As [`Runner::register`].
+    /// Same as [`Runner::register`].
     pub async fn fetch_task(&self) -> Result<Option<Task>, ForgeError> {
         #[derive(Deserialize)]
         struct Fetched {
@@ -138,13 +144,15 @@ impl Runner {
         Ok(self.call::<Fetched>("FetchTask", &json!({})).await?.task)
     }
 
-    /// Tells how far the task is, which keeps it alive. Answers how the forge has it ended, if it has: that
-    /// stands, whatever is told later. Of an output the first value stays. A step that is left out
-    /// counts as running again.
+    /// Reports the task's progress, which also keeps the task alive. Returns the task's conclusion
+    /// if the forge considers it finished. Later updates cannot change that conclusion.
+    ///
+    /// The forge keeps the first value of each output, and treats a step that is omitted from
+    /// `state` as running again.
     ///
     /// # Errors
     ///
-    /// As [`Runner::register`].
+    /// Same as [`Runner::register`].
     pub async fn update_task(
         &self,
         state: &TaskState,
@@ -155,12 +163,13 @@ impl Runner {
         Ok(read_result(&answer["state"]["result"]).unwrap_or_default())
     }
 
-    /// Appends rows of which the first has this number, and answers how many the forge has: without rows,
-    /// where to go on. `no_more` closes the log, if one of the rows is new.
+    /// Appends `rows` to the task's log, starting at row `index`. Returns the number of rows that
+    /// the forge has stored, so a call without rows finds where to resume. `no_more` closes the
+    /// log, but only if at least one row is new.
     ///
     /// # Errors
     ///
-    /// As [`Runner::register`].
+    /// Same as [`Runner::register`].
     pub async fn update_log(
         &self,
         (task, index): (i64, u64),
@@ -185,11 +194,14 @@ impl Runner {
             request = request
                 .header("x-runner-uuid", &self.uuid)
                 .header("x-runner-token", &self.token)
-                // It asks for one task in its life, so its id will do.
+                // A runner only ever fetches one task, so its UUID can serve as the idempotency
+                // key.
                 .header("x-runner-request-key", &self.uuid);
         }
         let answer = send(request).await?;
-        // A proxy whose forge is away may say anything. What it has against rows of a log counts.
+        // A proxy may return any response while the forge is down, so treat non-protocol responses
+        // as an outage. Statuses that reject the request itself, such as a 403 for log rows, are
+        // real errors.
         let has_rows = body["rows"].as_array().is_some_and(|it| !it.is_empty());
         let is_about_it =
             matches!(answer.status, 400 | 413 | 429) || answer.status == 403 && has_rows;
@@ -220,7 +232,7 @@ fn is_of_the_protocol(status: u16, body: &[u8]) -> bool {
     }
 }
 
-/// Protobuf's JSON has these as texts, and allows numbers.
+/// Deserializes an `int64`, which protobuf's JSON encoding allows as a string or a number.
 fn int64<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
     let value = Value::deserialize(from)?;
     let number = value.as_i64().or_else(|| value.as_str()?.parse().ok());

@@ -1,4 +1,5 @@
-//! Connections as they come: handshakes beside each other, bounded in number and time.
+//! Accepts TLS connections, running handshakes concurrently with limits on their number and
+//! duration.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,29 +19,30 @@ use super::connection::{Connection, Peer};
 use super::identity::Identity;
 use crate::crowd::{Crowd, block};
 
-/// How long a handshake may take when many come from its address, if it may take longer alone.
+/// How long a handshake is protected from eviction by newer handshakes from the same address.
 const HANDSHAKE_TURN: Duration = Duration::from_secs(1);
-/// How long a connection lasts at least, though many of the same owner come.
+/// How long a connection is protected from eviction by newer connections of the same owner.
 const TURN: Duration = Duration::from_secs(5);
-/// How long a handshake may take.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// How long to wait where the process has no more files to open.
+/// How long to wait after `accept` fails, typically because the process has run out of file
+/// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How many connections there may be of those who come in any number. Who comes beyond that
-/// takes the place of the oldest one of whoever has the most, or is turned away. Agents, admins and other
-/// coordinators are let in as long as there are files to open.
+/// Limits on the kinds of connection that could arrive in any number.
+///
+/// At a limit, a new connection evicts the oldest connection of the owner with the most, or is
+/// rejected. Agents, admins and other coordinators are limited only by file descriptors.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
-    /// Handshakes under way, by address.
+    /// Maximum number of handshakes in progress, shared fairly among addresses.
     pub handshakes: usize,
-    /// Connections without a certificate, by address. Each is there for one join.
+    /// Maximum number of connections without a valid certificate, shared fairly among addresses.
+    /// Each serves one join or renewal.
     pub strangers: usize,
-    /// Connections of clients, by their certificates' names.
+    /// Maximum number of client connections, shared fairly among certificate names.
     pub clients: usize,
 }
 
-/// An accepted connection.
 type Accepted = Connection<TlsStream<TcpStream>>;
 
 struct Accepting {
@@ -52,8 +54,8 @@ struct Accepting {
     clients: Crowd<String, CancellationToken>,
 }
 
-/// The connections that come to `listener` as `identity`. Never
-/// ends, and has no errors: who fails to shake hands is turned away.
+/// Returns the stream of TLS connections accepted on `listener` with `identity`. The stream never
+/// ends and never yields an error. Connections with a failed handshake are dropped.
 pub fn accept(
     listener: TcpListener,
     identity: Arc<Identity>,
@@ -77,7 +79,7 @@ impl Accepting {
     async fn next(&mut self) -> Accepted {
         loop {
             tokio::select! {
-                // Those that are done first, so that they do not pile up.
+                // Poll finished handshakes first, so that they do not pile up.
                 biased;
                 Some(shaken) = self.handshakes.join_next() => match shaken {
                     Ok(Ok(connection)) => {
@@ -110,7 +112,8 @@ impl Accepting {
 
     fn make_room_for(&mut self, peer: &Peer) {
         let close = peer.close.clone();
-        // One that is over is good for one call.
+        // Treat an expired certificate like no certificate, because it is only good for one renewal
+        // call.
         let certified = peer.certified.as_ref().filter(|certified| certified.not_after > now());
         let oldest = match certified.map(|certified| &certified.id) {
             None => {
@@ -135,7 +138,7 @@ async fn shake_hands(
     stream: TcpStream,
     address: SocketAddr,
 ) -> io::Result<Accepted> {
-    // Small answers must not wait for the peer's acknowledgement. Best effort.
+    // Disable Nagle's algorithm so that small responses are sent immediately. Failure is harmless.
     let _ = stream.set_nodelay(true);
     let began = now();
     let mut stream = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await??;
@@ -144,11 +147,12 @@ async fn shake_hands(
         Some(chain) => Some(first(chain)?),
     };
     if let Some(over) = certified.as_mut().filter(|it| it.not_after <= began) {
-        // Also where the clock is put back: its CA may be believed for a renewal alone.
+        // Keep the certificate expired even if the clock is set back, because its CA may be trusted
+        // only for renewals.
         over.not_after = Timestamp::default();
     }
     if certified.as_ref().is_some_and(|it| it.id.role() == Role::Agent) {
-        // They fetch much: a whole frame is one call of the system.
+        // Agents download a lot, so let a whole HTTP/2 frame go out in one system call.
         stream.get_mut().1.set_buffer_limit(Some(super::Windows::FRAME_BYTES as usize));
     } else {
         let socket = socket2::SockRef::from(stream.get_ref().0);

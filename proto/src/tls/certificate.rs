@@ -1,4 +1,4 @@
-//! What a certificate says of its owner.
+//! Extracts a member's identity and validity period from an X.509 certificate.
 
 use std::fmt;
 use std::io;
@@ -11,13 +11,13 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-/// Longest serial number, bytes, as RFC 5280 has it.
+/// Maximum length of a serial number according to RFC 5280.
 const SERIAL_BYTES_MAX: usize = 20;
 
-/// The organisational unit in the subject of a guest's certificate.
+/// The organizational unit in the subject of a guest certificate.
 pub const GUEST_UNIT: &str = "steading guest";
 
-/// Why a certificate names no member of a cluster.
+/// The reason why a certificate does not identify a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     #[error("not a valid X.509 certificate")]
@@ -32,28 +32,30 @@ pub enum CertificateError {
     },
 }
 
-/// The owner of a certificate, and for how long it is.
+/// The identity, key and validity period stated in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certified {
     pub id: SpiffeId,
-    /// The hash of its public key.
+    /// The hash of the certificate's public key.
     pub key: SpkiHash,
-    /// In lower-case hexadecimal digits. Unique for its issuer.
+    /// The serial number in lowercase hexadecimal, which is unique per issuer.
     pub serial: String,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
-    /// It was given for a token of another system: its key does not own the name.
+    /// True if the certificate was issued in exchange for another system's token. A guest's key
+    /// does not own the name.
     pub guest: bool,
-    /// The name of who signed it, DER.
+    /// The issuer's distinguished name, in DER.
     issuer: Vec<u8>,
 }
 
 impl Certified {
-    /// Reads a certificate. Says nothing about who signed it.
+    /// Parses a certificate without verifying its signature.
     ///
     /// # Errors
     ///
-    /// [`CertificateError`] where it does not name exactly one member by a URI.
+    /// Returns [`CertificateError`] unless the certificate has exactly one URI name and that name
+    /// is a valid member ID.
     pub fn read(certificate: &CertificateDer<'_>) -> Result<Self, CertificateError> {
         let parsed = parse(certificate)?;
         let names = parsed.subject_alternative_name().map_err(|_| CertificateError::Form)?;
@@ -89,37 +91,40 @@ impl Certified {
         })
     }
 
-    /// Whether it names the CA of this certificate (DER) as its issuer.
+    /// Whether the certificate's issuer name equals the subject of the DER certificate `authority`.
     pub fn is_by(&self, authority: &[u8]) -> bool {
         parse(&authority.into()).is_ok_and(|it| it.subject().as_raw() == self.issuer)
     }
 
-    /// Which part of its life is left: 0 once it is over.
+    /// The fraction of the validity period that remains, which is 0 after expiry.
     pub fn life_left(&self, now: Timestamp) -> f64 {
         self.not_after.since_ms(now) as f64 / self.not_after.since_ms(self.not_before).max(1) as f64
     }
 
-    /// When it should be renewed: at two thirds of its life.
+    /// The time at which to renew the certificate, two thirds of the way through its validity
+    /// period.
     pub const fn renewal_due(&self) -> Timestamp {
         let life = self.not_after.since_ms(self.not_before);
         self.not_before.plus_ms(life / 3 * 2)
     }
 }
 
-/// The hash of a certificate's public key (its SubjectPublicKeyInfo): what stays the same
-/// when a CA's certificate is made anew for its key.
+/// The SHA-256 hash of a certificate's SubjectPublicKeyInfo. The hash stays the same when a CA's
+/// certificate is reissued for the same key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SpkiHash(pub [u8; 32]);
 
 impl SpkiHash {
+    /// Hashes the public key of a certificate.
+    ///
     /// # Errors
     ///
-    /// [`CertificateError::Form`].
+    /// Returns [`CertificateError::Form`] if the certificate cannot be parsed.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, CertificateError> {
         Ok(Self::of_key(parse(certificate)?.public_key().raw))
     }
 
-    /// Of a SubjectPublicKeyInfo in DER.
+    /// Hashes a DER-encoded SubjectPublicKeyInfo.
     pub fn of_key(spki: &[u8]) -> Self {
         Self(Sha256::digest(spki).into())
     }
@@ -136,38 +141,38 @@ impl FromStr for SpkiHash {
 
     fn from_str(text: &str) -> Result<Self, CertificateError> {
         let hash = Self(hex::FromHex::from_hex(text).map_err(|_| CertificateError::Form)?);
-        // One spelling only: no capitals.
+        // Accept only the canonical lowercase form.
         if hash.to_string() == text { Ok(hash) } else { Err(CertificateError::Form) }
     }
 }
 
-/// Of the peer itself.
+/// Parses the first certificate of a chain, which is the peer's own.
 pub(super) fn first(chain: &[CertificateDer<'_>]) -> io::Result<Certified> {
     let leaf = chain.first().ok_or_else(|| io::Error::other("the certificate chain is empty"))?;
     Certified::read(leaf).map_err(io::Error::other)
 }
 
-/// What the machine's clock says.
+/// The current wall-clock time.
 pub(super) fn now() -> Timestamp {
     Timestamp::from_ms(steading_base::now_ms())
 }
 
-/// When a CA's certificate ends.
+/// The end of a CA certificate's validity period.
 pub(super) fn not_after(certificate: &CertificateDer<'_>) -> Result<Timestamp, CertificateError> {
     Ok(time(parse(certificate)?.validity().not_after.timestamp()))
 }
 
-/// When it begins.
+/// The start of a CA certificate's validity period.
 pub(super) fn not_before(certificate: &CertificateDer<'_>) -> Result<Timestamp, CertificateError> {
     Ok(time(parse(certificate)?.validity().not_before.timestamp()))
 }
 
-/// What the CAs that coordinators make have as their organisation.
+/// The organization name in the subject of the CAs that a cluster's coordinators create.
 pub fn organisation_of(cluster: &str) -> String {
     format!("steading {cluster}")
 }
 
-/// Whether it says that it is such a CA of this cluster.
+/// Whether the certificate's subject claims that it is a CA created by this cluster.
 pub(super) fn is_made_in(certificate: &CertificateDer<'_>, cluster: &str) -> bool {
     let own = organisation_of(cluster);
     parse(certificate)
@@ -181,7 +186,7 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>,
     }
 }
 
-/// Times before 1970 are taken for 1970.
+/// Converts Unix seconds to a `Timestamp`, clamping times before 1970 to the epoch.
 fn time(seconds: i64) -> Timestamp {
     Timestamp::from_ms(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
 }

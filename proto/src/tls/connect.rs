@@ -1,4 +1,4 @@
-//! Channels to coordinators, and connections from one agent to another.
+//! Opens mTLS channels to coordinators, and connections between agents.
 
 use std::io;
 use std::sync::Arc;
@@ -19,41 +19,44 @@ use super::identity::Identity;
 use super::verify::Servers;
 use super::{AGENT_NAME, ALPN, SERVER_NAME, UNSENT_BYTES_MAX, provider};
 
-/// How long a connection may take to come about, its handshake included.
+/// Timeout for establishing a connection, including the TLS handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// How often a connection is asked for a sign of life, so that a machine that went away
-/// without a word is noticed, and how long it may take to answer.
+/// The interval between HTTP/2 keepalive pings, which detect a peer that has disappeared without
+/// closing the connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_ANSWER_MAX: Duration = Duration::from_secs(5);
-/// The same where ping and answer wait behind much else: what arrives meanwhile is no answer to hyper.
+/// Ping timeout for bulk channels, where a ping may queue behind a lot of data. hyper does not
+/// count other incoming data as a reply.
 const BULK_ANSWER_MAX: Duration = Duration::from_secs(30);
-/// How much is taken from a socket at once, bytes. By itself rustls asks the system for 4 KiB at a time.
+/// The size of the socket read buffer. Without the buffer, rustls reads only 4 KiB per system call.
 const READ_BYTES: usize = 64 << 10;
 
 type Dialled = Connection<TlsStream<BufReader<TcpStream>>>;
 
-/// What the other side may send ahead, bytes.
+/// HTTP/2 flow control window sizes, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Windows {
-    /// On one stream.
+    /// The window of each stream.
     pub stream: u32,
-    /// On all streams of a connection.
+    /// The window shared by all streams of a connection.
     pub connection: u32,
 }
 
 impl Windows {
-    /// Largest frame that is taken. With HTTP/2's own 16 KiB each is a call of the system, and two records of TLS.
+    /// Maximum size of a received frame. With HTTP/2's default of 16 KiB, each frame costs a system
+    /// call and two TLS records.
     pub const FRAME_BYTES: u32 = 256 << 10;
-    /// The same for what goes up to a coordinator, maybe on a slow line: no ping passes a frame that has begun.
+    /// Maximum frame size for uploads to a coordinator. It is smaller because the link may be slow,
+    /// and a ping cannot overtake a frame in progress.
     pub const UPLOAD_FRAME_BYTES: u32 = 60 << 10;
-    /// For answers that are read at once.
+    /// For responses that are consumed immediately.
     pub const FAST: Self = Self { stream: 4 << 20, connection: 16 << 20 };
-    /// For thousands of answers on one connection, each of which may wait for its reader: what
-    /// waits is small, and takes nothing from the others.
+    /// For thousands of streams with slow readers on one connection. A stalled stream buffers
+    /// little and does not block the others.
     pub const PATIENT: Self = Self { stream: 64 << 10, connection: 1 << 30 };
 }
 
-/// Why an endpoint cannot be dialled.
+/// The reason why a channel to an endpoint cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
     #[error("invalid endpoint `{0}`: expected https://HOST:PORT")]
@@ -62,11 +65,11 @@ pub enum ChannelError {
     Tls(#[from] rustls::Error),
 }
 
-/// `HOST:PORT` of an `https://HOST:PORT` endpoint.
+/// Extracts `HOST:PORT` from an `https://HOST:PORT` endpoint.
 ///
 /// # Errors
 ///
-/// [`ChannelError::Spelling`], also for one with a path.
+/// Returns [`ChannelError::InvalidEndpoint`] for any other form, including a URL with a path.
 pub fn authority(endpoint: &str) -> Result<String, ChannelError> {
     let spelling = || ChannelError::Spelling(endpoint.to_owned());
     let text = endpoint.strip_prefix("https://").ok_or_else(spelling)?;
@@ -86,22 +89,21 @@ pub fn authority(endpoint: &str) -> Result<String, ChannelError> {
     Ok(text.to_owned())
 }
 
-/// A channel to the coordinator at `endpoint` (`https://HOST:PORT`), as `identity`. It
-/// connects when it is first used, and again whenever it broke, each time with what is
-/// then in force.
+/// Creates a channel to the coordinator at `endpoint` (`https://HOST:PORT`). The channel connects
+/// on first use and reconnects as needed, each time with the current certificate of `identity`.
 ///
 /// # Errors
 ///
-/// [`ChannelError::Spelling`].
+/// Returns [`ChannelError::InvalidEndpoint`] if the endpoint is malformed.
 pub fn channel(endpoint: &str, identity: Arc<Identity>) -> Result<Channel, ChannelError> {
     channel_with(endpoint, identity, Windows::FAST)
 }
 
-/// The same with other windows.
+/// Like [`channel`], but with custom flow control windows.
 ///
 /// # Errors
 ///
-/// [`ChannelError::Spelling`].
+/// Returns [`ChannelError::InvalidEndpoint`] if the endpoint is malformed.
 pub fn channel_with(
     endpoint: &str,
     identity: Arc<Identity>,
@@ -110,12 +112,14 @@ pub fn channel_with(
     dial(endpoint, windows, None, move || Arc::clone(&identity.current().client))
 }
 
-/// A [`channel`] for what may fill a slow line. It is late to notice a machine that has gone: who knows that sooner
-/// cancels `cut`, which ends it for good.
+/// Like [`channel`], but for transfers that may saturate a slow link.
+///
+/// The longer ping timeout makes the channel slow to detect a dead peer. A caller that detects this
+/// sooner can cancel `cut`, which closes the channel permanently.
 ///
 /// # Errors
 ///
-/// [`ChannelError::Spelling`].
+/// Returns [`ChannelError::InvalidEndpoint`] if the endpoint is malformed.
 pub fn bulk_channel(
     endpoint: &str,
     identity: Arc<Identity>,
@@ -124,33 +128,34 @@ pub fn bulk_channel(
     dial(endpoint, Windows::FAST, Some(cut), move || Arc::clone(&identity.current().client))
 }
 
-/// One connection to the agent of this name, and to no other, at `endpoint`. The caller bounds the wait.
+/// Connects to the agent at `endpoint`, and verifies that it is the agent called `name`. The caller
+/// must apply a timeout.
 ///
 /// # Errors
 ///
-/// It cannot be reached, or one side does not believe the other.
+/// Fails if the agent is unreachable or either side rejects the other's certificate.
 pub async fn dial_agent(endpoint: &str, name: &str, identity: &Identity) -> io::Result<Dialled> {
     let authority = authority(endpoint).map_err(io::Error::other)?;
     connect_to(&authority, Arc::clone(&identity.current().to_agents), Some(name)).await
 }
 
-/// One connection to the coordinator at `endpoint`, for those who make channels of their
-/// own. The caller bounds the wait.
+/// Opens a TLS connection to the coordinator at `endpoint`, for callers that build their own
+/// channels. The caller must apply a timeout.
 ///
 /// # Errors
 ///
-/// It cannot be reached, or one side does not believe the other.
+/// Fails if the coordinator is unreachable or either side rejects the other's certificate.
 pub async fn dial_stream(endpoint: &str, identity: &Identity) -> io::Result<Dialled> {
     let authority = authority(endpoint).map_err(io::Error::other)?;
     connect(&authority, Arc::clone(&identity.current().client)).await
 }
 
-/// A channel of somebody who has no certificate yet: the coordinator is believed if its
-/// CA has this key.
+/// Creates a channel without a client certificate, for joining. The coordinator is trusted if a CA
+/// in its chain has the public key hash `pin`.
 ///
 /// # Errors
 ///
-/// [`ChannelError`].
+/// Fails if the endpoint is malformed or TLS cannot be configured.
 pub fn pinned_channel(endpoint: &str, pin: SpkiHash) -> Result<Channel, ChannelError> {
     let config = pinned_config(pin)?;
     dial(endpoint, Windows::FAST, None, move || Arc::clone(&config))
@@ -183,7 +188,7 @@ fn dial(
             connected.await?.map(|it| it.until(&cut))
         }
     };
-    // The connector knows where to go; this is what stands in the requests.
+    // This URI only appears in requests. The connector has the real address.
     let endpoint = Endpoint::from_static("http://coordinator.steading.internal")
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
@@ -198,14 +203,14 @@ pub(super) async fn connect(authority: &str, config: Arc<ClientConfig>) -> io::R
     connect_to(authority, config, None).await
 }
 
-/// `agent`: who is to be there; none for any coordinator.
+/// Connects to the agent named by `agent`, or to any coordinator if `agent` is `None`.
 async fn connect_to(
     authority: &str,
     config: Arc<ClientConfig>,
     agent: Option<&str>,
 ) -> io::Result<Dialled> {
     let stream = TcpStream::connect(authority).await?;
-    // Small requests must not wait for the peer's acknowledgement. Best effort.
+    // Disable Nagle's algorithm so that small requests are sent immediately. Failure is harmless.
     let _ = stream.set_nodelay(true);
     let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     let address = stream.peer_addr()?;

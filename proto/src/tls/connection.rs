@@ -1,4 +1,4 @@
-//! A TLS connection that ends with the certificate of its other end.
+//! A TLS connection that closes when the peer's certificate expires.
 
 use std::future::Future as _;
 use std::io;
@@ -16,38 +16,41 @@ use tonic::transport::server::Connected;
 use super::certificate::{Certified, now};
 use super::pace::Pace;
 
-/// Who is at the other end of a connection. In the extensions of every request that
-/// came over it.
+/// The remote end of a connection. It is attached to the extensions of every request received on
+/// the connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub address: SocketAddr,
-    /// None: it showed no certificate, and may do nothing but join.
+    /// The peer's certificate. A peer without one may only join.
     pub certified: Option<Arc<Certified>>,
-    /// Ends the connection, and every stream on it. Cancelled when it has ended.
+    /// Cancelling this token closes the connection and all of its streams. The token is also
+    /// cancelled when the connection ends.
     pub close: CancellationToken,
-    /// Of the line towards it.
+    /// The measured throughput towards the peer.
     pub pace: Pace,
 }
 
-/// One connection. Reads and writes fail once the peer's certificate is over, or
-/// [`Peer::close`] is cancelled.
+/// A connection whose reads and writes fail once the peer's certificate expires or [`Peer::close`]
+/// is cancelled.
 #[derive(Debug)]
 pub struct Connection<S> {
     stream: S,
     peer: Peer,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     over: Pin<Box<Sleep>>,
-    /// What may still be read.
+    /// The number of bytes that may still be read from the peer.
     bytes_left: u64,
 }
 
-/// How long a connection without a certificate may stay: one join takes no longer.
+/// Maximum lifetime of a connection without a certificate, which is enough for one join.
 const STRANGER: Duration = Duration::from_secs(60);
 
-/// The same with one that is over: it is renewed, and of use in a new connection only.
+/// Maximum lifetime of a connection with an expired certificate. The peer can only renew the
+/// certificate, and must then reconnect.
 const RETURNING: Duration = Duration::from_secs(10);
 
-/// What either may send in all: whatever is read may take memory, also before it is a call.
+/// Maximum total bytes read from a peer without a valid certificate. Received data uses memory even
+/// before it forms a request.
 const STRANGER_BYTES_MAX: u64 = 256 << 10;
 
 impl<S> Connection<S> {
@@ -67,19 +70,19 @@ impl<S> Connection<S> {
         Self { stream, peer, closed, over, bytes_left }
     }
 
-    /// The same, which also ends when that is cancelled.
+    /// Makes the connection also close when `cut` is cancelled.
     pub(super) fn until(mut self, cut: &CancellationToken) -> Self {
         self.peer.close = cut.child_token();
         self.closed = Box::pin(self.peer.close.clone().cancelled_owned());
         self
     }
 
-    /// Who is at the other end.
     pub fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// Also makes the caller hear of the end.
+    /// Fails if the connection must close. Otherwise registers the task to be woken when that
+    /// happens.
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.closed.as_mut().poll(context).is_ready() {
             return Err(io::Error::new(
@@ -149,7 +152,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     }
 }
 
-/// Whoever keeps a list of connections sees that this one is no more.
+/// Cancels `Peer::close`, so that code which tracks connections can see that this one has ended.
 impl<S> Drop for Connection<S> {
     fn drop(&mut self) {
         self.peer.close.cancel();

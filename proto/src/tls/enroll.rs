@@ -1,4 +1,4 @@
-//! Becoming a member, and staying one.
+//! Obtains a certificate by joining a farm, and keeps the certificate renewed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,25 +24,25 @@ use crate::leader::leader_of;
 use crate::v1;
 use crate::v1::join_client::JoinClient;
 
-/// How long a join or a renewal tries to find a coordinator that can answer.
+/// How long a join or renewal keeps retrying while no coordinator is available.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// When people are told what it waits for.
+/// How long to retry before logging a warning that no coordinator has responded.
 const SILENT_MAX: Duration = Duration::from_secs(5);
-/// Between two tries.
+/// The delay between two attempts to reach a coordinator.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How often the CAs are asked for.
+/// The interval at which the CA bundle is refreshed.
 const CHECK: Duration = Duration::from_secs(600);
-/// How often it is looked at whether the certificate is due: a machine that slept wakes up with one
-/// that is over.
+/// The interval for checking whether the certificate is due for renewal. It is short because a
+/// machine can wake from sleep with an expired certificate.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long to wait after a check that failed.
+/// The delay before retrying a failed renewal or refresh.
 const CHECK_AGAIN: Duration = Duration::from_secs(60);
-/// Metadata key by which [`expired`] is known.
+/// Metadata key that marks a status created by [`expired_status`].
 const EXPIRED: &str = "steading-expired";
-/// Characters of a line of PEM.
+/// The line length of PEM data, in characters.
 const PEM_LINE: usize = 64;
 
-/// Why somebody is no member.
+/// The reason why joining or renewing failed.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
     #[error(transparent)]
@@ -53,7 +53,7 @@ pub enum EnrollError {
     Key(#[from] rcgen::Error),
     #[error("no coordinator address was given")]
     NoEndpoint,
-    /// What a coordinator said, or why none was reached.
+    /// A coordinator rejected the request, or no coordinator could be reached.
     #[error("{}", .0.message())]
     Refused(Status),
     #[error("the coordinator returned invalid credentials")]
@@ -61,18 +61,20 @@ pub enum EnrollError {
 }
 
 impl EnrollError {
-    /// Whether a coordinator has answered [`expired`], which says what to do.
+    /// Whether a coordinator responded with [`expired_status`], whose message includes instructions
+    /// for the user.
     pub fn is_expired(&self) -> bool {
         matches!(self, Self::Refused(status) if says_expired(status))
     }
 }
 
-/// Whether it is [`expired`]: what happened, a colon, and what to do.
+/// Whether the status was created by [`expired_status`]. Its message has the form
+/// `PROBLEM: REMEDY`.
 pub fn says_expired(status: &Status) -> bool {
     status.metadata().contains_key(EXPIRED)
 }
 
-/// What a coordinator answers to a certificate whose time is over, and that it does not renew.
+/// Builds the status that a coordinator returns for an expired certificate that it will not renew.
 pub fn expired(role: Role, id: &str) -> Status {
     let is_person = matches!(role, Role::Client | Role::Admin);
     let verb = if is_person { "run `stead login`" } else { "join the farm" };
@@ -91,22 +93,25 @@ pub fn expired(role: Role, id: &str) -> Status {
     status
 }
 
-/// Who joined.
+/// The result of joining a farm.
 #[derive(Debug)]
 pub struct Joined {
     pub identity: Arc<Identity>,
-    /// Of a coordinator: its CA's certificate, and those above it, DER.
+    /// For a coordinator, the DER certificate of its new CA, followed by the issuers' certificates.
     pub authority: Vec<Vec<u8>>,
 }
 
-/// Joins with a token: makes a key in `dir`, or takes the one that an earlier try left
-/// there, and stores what the coordinator answers. `endpoints`: `https://HOST:PORT`.
-/// `name`: empty where the token is bound to one. `authority_csr`: of a coordinator's
-/// CA key, else empty.
+/// Joins a farm with a token, and stores the issued certificates in `dir`. The key in `dir` is
+/// reused if an earlier attempt left one, and is otherwise generated.
+///
+/// - `endpoints` have the form `https://HOST:PORT`.
+/// - `name` is empty if the token is bound to a name.
+/// - `authority_csr` is the signing request for a coordinator's CA key, and is empty for other
+///   roles.
 ///
 /// # Errors
 ///
-/// [`EnrollError`].
+/// Returns [`EnrollError`].
 pub async fn join(
     endpoints: &[String],
     token: &JoinToken,
@@ -119,11 +124,12 @@ pub async fn join(
         .await
 }
 
-/// The same for an agent, on whose machine no person's key must lie.
+/// Like [`join`], but only for an agent, so that a user's credentials never end up on an agent's
+/// machine.
 ///
 /// # Errors
 ///
-/// [`EnrollError`].
+/// Returns [`EnrollError`].
 pub async fn join_as_agent(
     endpoints: &[String],
     token: &JoinToken,
@@ -134,11 +140,11 @@ pub async fn join_as_agent(
     enroll(endpoints, token, dir, who).await
 }
 
-/// The same for a person, whose certificate no agent's must replace.
+/// Like [`join`], but only for a user, so that an agent's certificate never replaces the user's.
 ///
 /// # Errors
 ///
-/// [`EnrollError`].
+/// Returns [`EnrollError`].
 pub async fn log_in(
     endpoints: &[String],
     token: &JoinToken,
@@ -170,26 +176,27 @@ async fn enroll(
     Ok(Joined { identity, authority })
 }
 
-/// A request for a certificate of this key, DER. It names nobody: the coordinator decides.
+/// Creates a DER certificate signing request for `key`. The request contains no identity, because
+/// the coordinator assigns one.
 ///
 /// # Errors
 ///
-/// [`EnrollError::Key`].
+/// Returns [`EnrollError::Key`].
 pub fn request_for(key: &KeyPair) -> Result<Vec<u8>, EnrollError> {
     Ok(CertificateParams::default().serialize_request(key)?.der().to_vec())
 }
 
-/// Gets a new certificate, and takes it into use: for a while also after the old one was over. Where
-/// the directory cannot be written it is this process's alone.
+/// Obtains a new certificate and starts using it. This also works for a limited time after expiry.
+/// If the identity directory is not writable, the new certificate is kept only in memory.
 ///
 /// # Errors
 ///
-/// [`EnrollError`]; what was in force stays so.
+/// Returns [`EnrollError`], and the current certificate stays in use.
 pub async fn renew(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(), EnrollError> {
     let old = identity.current();
     let _renewing = identity.renewing.lock().await;
     if !Arc::ptr_eq(&old, &identity.current()) {
-        // Another connection of this process has done it meanwhile.
+        // Another task in this process has already renewed the certificate.
         return Ok(());
     }
     let key = IdentityFiles::read(identity.dir())?.key;
@@ -205,20 +212,20 @@ pub async fn renew(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(),
     }
 }
 
-/// Whether the certificate is due for renewal. One that is yet to begin was made by a clock that was
-/// ahead, and nobody else believes it.
+/// Whether the certificate is due for renewal. This includes a certificate that is not valid yet,
+/// which was issued by a clock that ran ahead and which peers would reject.
 pub fn is_due(identity: &Identity) -> bool {
     let Current { certified, .. } = &*identity.current();
     certified.renewal_due() <= now() || certified.not_before > now()
 }
 
-/// Whether its time is over: nobody believes it any more, but whoever renews it.
+/// Whether the certificate has expired. An expired certificate can only be used for renewal.
 pub fn is_over(identity: &Identity) -> bool {
     identity.current().is_over(now())
 }
 
-/// Keeps the identity: renews it when it is due, and asks for the CAs in between. Runs
-/// until it is dropped.
+/// Renews the certificate whenever it is due, and refreshes the CA bundle in between. Runs until
+/// the future is dropped.
 pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) {
     loop {
         let (was_due, endpoints) = (is_due(&identity), endpoints());
@@ -234,7 +241,8 @@ pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) 
                 pause_after(&error, is_over(&identity))
             }
         };
-        // By a clock that is hours ahead each one is due at once.
+        // Cut the pause short only if renewal has newly become due or the certificate has expired.
+        // If the local clock is hours ahead, every new certificate is due immediately.
         let began = Instant::now();
         let is_new =
             |elapsed| !was_due && is_due(&identity) || elapsed > CHECK_AGAIN && is_over(&identity);
@@ -244,20 +252,22 @@ pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) 
     }
 }
 
-/// Whose certificate `is_over` can do nothing else, so it goes on asking where nobody answered.
+/// The delay before the next attempt. A member with an expired certificate can do nothing else, so
+/// it retries quickly while no coordinator is reachable.
 fn pause_after(error: &EnrollError, is_over: bool) -> Duration {
     let is_away = matches!(error, EnrollError::Refused(it) if it.code() == Code::Unavailable);
     if is_over && is_away { LOOK } else { CHECK_AGAIN }
 }
 
-/// Asks which CAs to believe.
+/// Fetches the current trusted and retired CAs, and stores them if they have changed.
 async fn refresh(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(), EnrollError> {
     let request = v1::GetBundleRequest {};
     let bundle = ask(endpoints, As::Member(identity), request, JoinClient::get_bundle).await?;
     let files = IdentityFiles::read(identity.dir())?;
     let stored = Current::new(&files).map_err(EnrollError::Answer)?;
     if stored.certified != identity.current().certified {
-        // The one in force could not be written: it is renewed with the CAs.
+        // The certificate in use could not be saved to disk. Its next renewal will bring the CAs
+        // too.
         return Ok(());
     }
     let (anchors, retired) = (to_pem(&bundle.anchors), to_pem(&bundle.retired));
@@ -270,7 +280,7 @@ async fn refresh(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(), E
     identity.reload().map_err(EnrollError::Answer)
 }
 
-/// Stores an answer, if it makes an identity of the key.
+/// Stores the issued credentials, after checking that they form a valid identity with `key`.
 fn store(dir: &Path, key: String, answer: v1::Credentials) -> Result<(), EnrollError> {
     let files = files_of(key, answer);
     Current::new(&files).map_err(EnrollError::Answer)?;
@@ -287,9 +297,9 @@ pub(super) fn files_of(key: String, answer: v1::Credentials) -> IdentityFiles {
     }
 }
 
-/// Who asks.
+/// How the caller authenticates to the Join service.
 pub(super) enum As<'a> {
-    /// Somebody with a token, who knows the farm by the hash of a key.
+    /// A caller without a certificate, which recognizes the farm by the hash of a CA key.
     Joiner(SpkiHash),
     Member(&'a Arc<Identity>),
 }
@@ -303,7 +313,7 @@ impl As<'_> {
     }
 }
 
-/// Asks one coordinator after another, and whom they say leads, until one answers.
+/// Calls the Join service on each coordinator in turn, following leader hints, until one responds.
 pub(super) async fn ask<R: Clone, T>(
     endpoints: &[String],
     who: As<'_>,
@@ -327,7 +337,8 @@ pub(super) async fn ask<R: Clone, T>(
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) => status,
         };
-        // A failed handshake is no answer either, but trying again changes nothing.
+        // Retry only transient errors. A rejected certificate is also a transport error, but
+        // retrying would not help.
         let transient = match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => true,
             Code::Unknown | Code::Cancelled | Code::Internal => crate::leader::is_broken(&status),
@@ -339,7 +350,8 @@ pub(super) async fn ask<R: Clone, T>(
             return Err(EnrollError::Refused(explain(status)));
         }
         hint = secure_leader(&status);
-        // Another farm may have taken over one address: each of the others is asked once.
+        // Another farm may have taken over one address, so try every other endpoint once before
+        // giving up.
         if let Some(why) = stranger.take_if(|_| hint.is_none() && asked >= endpoints.len()) {
             return Err(EnrollError::Refused(why));
         }
@@ -359,18 +371,19 @@ fn secure_leader(status: &Status) -> Option<String> {
     leader.starts_with("https://").then(|| leader.to_owned())
 }
 
-/// Whether a connection failed because the other end has no certificate that leads to a CA
-/// which is known here: it is another farm's, or the farm was made anew.
+/// Whether a connection failed because the peer's certificate does not chain to a known CA. The
+/// peer belongs to another farm, or the farm was recreated.
 pub fn is_stranger(error: &(dyn std::error::Error + 'static)) -> bool {
     disbelief(error).is_some_and(|why| !is_about_time(why))
 }
 
-/// Whether the certificate of the other end is not good at this machine's time.
+/// Whether a connection failed because the peer's certificate is expired or not yet valid according
+/// to the local clock.
 pub fn is_untimely(error: &(dyn std::error::Error + 'static)) -> bool {
     disbelief(error).is_some_and(is_about_time)
 }
 
-/// Why the certificate of the other end was not believed, if that is what failed.
+/// If the error was caused by rejecting the peer's certificate, returns the reason.
 fn disbelief<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a CertificateError> {
     causes(error).find_map(|error| {
         match error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref()? {
@@ -399,7 +412,7 @@ pub(super) fn explain(status: Status) -> Status {
     }
 }
 
-/// DER certificates as PEM.
+/// Encodes DER certificates as PEM.
 pub fn to_pem(certificates: &[impl AsRef<[u8]>]) -> String {
     let mut text = String::new();
     for certificate in certificates {

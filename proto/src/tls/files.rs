@@ -1,8 +1,9 @@
-//! An identity directory: `key.pem`, `cert.pem`, `ca.pem`, `retired.pem`.
+//! Reads and writes an identity directory, which holds `key.pem`, `cert.pem`, `ca.pem` and
+//! `retired.pem`.
 //!
-//! The key is made once and stays, and the other files are replaced one by one by
-//! renaming: whichever of them a power cut leaves, old or new, the directory can be read.
-//! `cert.pem` is written last, so that a directory without it was never in use.
+//! The key is generated once and never changes. The other files are replaced one at a time by
+//! atomic renames, and any mix of old and new files left by a crash is usable. `cert.pem` is
+//! written last, so a directory without it has never been in use.
 
 use std::fs::File;
 use std::io;
@@ -15,23 +16,24 @@ use steading_base::{FileError, io_error, replace_durably};
 
 use super::certificate::SpkiHash;
 
-/// The private key, PEM (PKCS #8). Mode 0600, never sent.
+/// The private key in PKCS #8 PEM format. It has mode 0600 and never leaves the machine.
 const KEY: &str = "key.pem";
-/// The certificate, then those of the CAs above it.
+/// The member's certificate, followed by the certificates of its issuers.
 const CERTIFICATE: &str = "cert.pem";
-/// The cluster's CA certificates, each believed on its own.
+/// The cluster's CA certificates, each of which is a trust anchor.
 const BUNDLE: &str = "ca.pem";
-/// Those of CAs that are believed no more, also not by one above them. May be missing.
+/// The certificates of retired CAs, which are not trusted even if a trusted CA signed them. This
+/// file is optional.
 const RETIRED: &str = "retired.pem";
 
-/// Longest file of the directory, bytes: the certificates of a hundred CAs.
+/// Maximum size of each file, which is enough for the certificates of a hundred CAs.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
 const PRIVATE_MODE: u32 = 0o600;
 const PUBLIC_MODE: u32 = 0o644;
 const DIR_MODE: u32 = 0o700;
 
-/// Why an identity directory cannot be used.
+/// The reason why an identity directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
     #[error(transparent)]
@@ -42,7 +44,7 @@ pub enum FilesError {
     TooLong(PathBuf),
 }
 
-/// What is in an identity directory, as PEM.
+/// The PEM contents of an identity directory.
 #[derive(Clone, Default)]
 pub struct IdentityFiles {
     pub key: String,
@@ -51,7 +53,7 @@ pub struct IdentityFiles {
     pub retired: String,
 }
 
-/// Without the key.
+/// Omits the private key.
 impl std::fmt::Debug for IdentityFiles {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("IdentityFiles")
@@ -61,22 +63,23 @@ impl std::fmt::Debug for IdentityFiles {
 }
 
 impl IdentityFiles {
-    /// Whether somebody joined with this directory. Where this may not be seen, reading them says so.
+    /// Whether the directory holds a certificate from an earlier join. Returns true if that cannot
+    /// be determined, so that reading the files reports the error.
     pub fn exist(dir: &Path) -> bool {
         !matches!(dir.join(CERTIFICATE).try_exists(), Ok(false))
     }
 
-    /// Whether this is the key of one of the CAs that the directory believes.
+    /// Whether `key` belongs to one of the trusted CAs.
     pub fn knows(&self, key: SpkiHash) -> bool {
         let certificates = CertificateDer::pem_slice_iter(self.bundle.as_bytes()).flatten();
         certificates.into_iter().any(|found| SpkiHash::of(&found) == Ok(key))
     }
 
-    /// Reads them all.
+    /// Reads all files of the directory.
     ///
     /// # Errors
     ///
-    /// [`FilesError`]; also where others may read the key.
+    /// Returns [`FilesError`], including if other users can read the key.
     pub fn read(dir: &Path) -> Result<Self, FilesError> {
         Ok(Self {
             key: read_key(dir)?,
@@ -91,11 +94,12 @@ impl IdentityFiles {
         })
     }
 
-    /// The directory's key, or one that `make` makes, durable when this returns.
+    /// Returns the directory's key. If there is none, generates a key with `make` and saves it
+    /// durably.
     ///
     /// # Errors
     ///
-    /// [`FilesError`].
+    /// Returns [`FilesError`].
     pub fn key_or(dir: &Path, make: impl FnOnce() -> String) -> Result<String, FilesError> {
         match read_key(dir) {
             Err(FilesError::Io(error)) if error.source.kind() == io::ErrorKind::NotFound => (),
@@ -107,11 +111,11 @@ impl IdentityFiles {
         Ok(key)
     }
 
-    /// Replaces the certificates. The key stays: see the module.
+    /// Replaces all certificate files, and leaves the key unchanged.
     ///
     /// # Errors
     ///
-    /// [`FilesError::Io`].
+    /// Returns [`FilesError::Io`].
     pub fn replace(
         dir: &Path,
         certificates: &str,
@@ -122,22 +126,23 @@ impl IdentityFiles {
         write(dir, CERTIFICATE, certificates, PUBLIC_MODE)
     }
 
-    /// Replaces the CAs' certificates only.
+    /// Replaces only the trusted and retired CA certificates.
     ///
     /// # Errors
     ///
-    /// [`FilesError::Io`].
+    /// Returns [`FilesError::Io`].
     pub fn replace_bundle(dir: &Path, bundle: &str, retired: &str) -> Result<(), FilesError> {
-        // First, so that nobody who reads in between believes a CA that is to go.
+        // Write the retired list first, so that a concurrent reader never trusts a CA that is being
+        // retired.
         write(dir, RETIRED, retired, PUBLIC_MODE)?;
         write(dir, BUNDLE, bundle, PUBLIC_MODE)
     }
 
-    /// Makes a directory of all of them.
+    /// Creates the directory and writes all files.
     ///
     /// # Errors
     ///
-    /// [`FilesError::Io`].
+    /// Returns [`FilesError::Io`].
     pub fn create(&self, dir: &Path) -> Result<(), FilesError> {
         make_dir(dir)?;
         write(dir, KEY, &self.key, PRIVATE_MODE)?;
@@ -149,7 +154,8 @@ fn read_key(dir: &Path) -> Result<String, FilesError> {
     let path = dir.join(KEY);
     let key = read(&path)?;
     let meta = std::fs::metadata(&path).map_err(io_error("stat", &path))?;
-    // The group may read, as where Kubernetes mounts secrets; others may not.
+    // Allow group read access, which Kubernetes uses for mounted secrets. Other users must have no
+    // access.
     if meta.mode() & 0o027 != 0 {
         return Err(FilesError::Open(path));
     }
@@ -172,7 +178,7 @@ fn make_dir(dir: &Path) -> Result<(), FilesError> {
     Ok(made.map_err(io_error("create", dir))?)
 }
 
-/// Durable when this returns; a reader sees all of the text, or what was there before.
+/// Replaces a file atomically and durably.
 fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<(), FilesError> {
     let path = dir.join(name);
     Ok(replace_durably(&path, text.as_bytes(), mode).map_err(io_error("write", &path))?)

@@ -1,4 +1,5 @@
-//! Guests: clients for some minutes, by a token of another system. Their keys are never stored.
+//! Short-lived guest certificates, which a client obtains in exchange for another system's identity
+//! token. A guest's key is never written to disk.
 
 use std::sync::Arc;
 
@@ -10,17 +11,18 @@ use super::identity::Identity;
 use crate::v1;
 use crate::v1::join_client::JoinClient;
 
-/// What a token is for unless an admin says otherwise: no other farm takes it.
+/// The default audience that an identity token must have. It includes the farm's pin, so no other
+/// farm accepts the token.
 pub fn audience_of(pin: SpkiHash) -> String {
     format!("steading:{pin}")
 }
 
-/// Gets a certificate for a new key by an identity token, from the farm that has this pin.
-/// `endpoints`: `https://HOST:PORT`.
+/// Exchanges an identity token for a certificate for a new key. `pin` identifies the farm, and
+/// `endpoints` have the form `https://HOST:PORT`.
 ///
 /// # Errors
 ///
-/// [`EnrollError`].
+/// Returns [`EnrollError`].
 pub async fn exchange(
     endpoints: &[String],
     pin: SpkiHash,

@@ -1,4 +1,4 @@
-//! A member's key and certificates, in force and on disk.
+//! A member's key and certificates, and the TLS configurations built from them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::files::{FilesError, IdentityFiles};
 use super::verify::{Members, Servers, anchors};
 use super::{AGENT_ALPN, ALPN, provider};
 
-/// Why an identity directory gives no identity.
+/// The reason why an identity cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(transparent)]
@@ -35,66 +35,66 @@ pub enum IdentityError {
     Tls(#[from] rustls::Error),
 }
 
-/// A member of a cluster, as its directory says. What is in force is read anew for every
-/// connection.
+/// A cluster member's credentials, loaded from an identity directory. Each new connection uses the
+/// current credentials.
 #[derive(Debug)]
 pub struct Identity {
     dir: PathBuf,
     current: ArcSwap<Current>,
-    /// Held by who renews it: two would take each other's files away.
+    /// Held during a renewal, because concurrent renewals would overwrite each other's files.
     pub(super) renewing: Mutex<()>,
 }
 
-/// What is in force. Replaced as a whole.
+/// The certificate and TLS configurations in use. A reload replaces them all at once.
 #[derive(Debug)]
 pub struct Current {
-    /// Who this is.
+    /// The member's own certificate.
     pub certified: Certified,
     pub(super) server: Arc<ServerConfig>,
-    /// Towards coordinators, and towards agents.
+    /// The TLS configuration for connecting to coordinators. `to_agents` is the one for agents.
     pub(super) client: Arc<ClientConfig>,
     pub(super) to_agents: Arc<ClientConfig>,
 }
 
 impl Identity {
-    /// Reads a directory.
+    /// Loads the identity in `dir`.
     ///
     /// # Errors
     ///
-    /// [`IdentityError`]. A certificate that is over is no error here: nobody will
-    /// believe it.
+    /// Returns [`IdentityError`]. An expired certificate loads without error, although peers will
+    /// reject it.
     pub fn load(dir: &Path) -> Result<Arc<Self>, IdentityError> {
         let current = ArcSwap::from_pointee(Current::new(&IdentityFiles::read(dir)?)?);
         Ok(Arc::new(Self { dir: dir.to_owned(), current, renewing: Mutex::default() }))
     }
 
-    /// One that lies nowhere, and is never renewed.
+    /// Creates an identity that exists only in memory and is never renewed.
     pub(super) fn held(files: &IdentityFiles) -> Result<Arc<Self>, IdentityError> {
         let current = ArcSwap::from_pointee(Current::new(files)?);
         Ok(Arc::new(Self { dir: PathBuf::new(), current, renewing: Mutex::default() }))
     }
 
-    /// Reads the directory again. New connections use what is there now.
+    /// Reloads the identity directory. The change affects only new connections.
     ///
     /// # Errors
     ///
-    /// [`IdentityError`], and what was in force stays so.
+    /// Returns [`IdentityError`], and the previous credentials stay in use.
     pub fn reload(&self) -> Result<(), IdentityError> {
         self.hold(&IdentityFiles::read(&self.dir)?)
     }
 
-    /// New connections use these files, also where they could not be written.
+    /// Uses these credentials for new connections without writing them to disk.
     pub(super) fn hold(&self, files: &IdentityFiles) -> Result<(), IdentityError> {
         self.current.store(Arc::new(Current::new(files)?));
         Ok(())
     }
 
-    /// What is in force.
+    /// The credentials currently in use.
     pub fn current(&self) -> Arc<Current> {
         self.current.load_full()
     }
 
-    /// Where it is kept.
+    /// The identity directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -114,7 +114,8 @@ impl Current {
             .map_err(|source| IdentityError::Pem { what: "private key", source })?;
         let cluster = certified.id.cluster();
         let mut members = Members::new(Arc::clone(&roots), cluster)?;
-        // Agents serve each other, and give nobody a certificate.
+        // Only coordinators need the extra rules for renewals. Agents serve each other but issue no
+        // certificates.
         if certified.id.role() == Role::Coordinator {
             members = members.of_coordinator(&bundle, &retired)?;
         }
@@ -125,9 +126,11 @@ impl Current {
             .with_client_cert_verifier(Arc::new(members))
             .with_single_cert(chain.clone(), key.clone_key())?;
         let served_by = |role| if role == Role::Agent { AGENT_ALPN } else { ALPN }.to_vec();
-        // Who takes an agent for a coordinator gets as far as its certificate, and is told by that.
+        // Also offer HTTP/2, so that a client which mistakes an agent for a coordinator gets a
+        // clear certificate error.
         server.alpn_protocols = vec![served_by(certified.id.role()), ALPN.to_vec()];
-        // A resumed session would skip the check of the client's certificate.
+        // Disable session resumption, which would skip the verification of the client's
+        // certificate.
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
 
@@ -146,7 +149,7 @@ impl Current {
         Ok(Self { certified, server: Arc::new(server), client, to_agents })
     }
 
-    /// Whether its time is over at `now`.
+    /// Whether the certificate has expired at `now`.
     pub fn is_over(&self, now: Timestamp) -> bool {
         self.certified.not_after <= now
     }

@@ -1,13 +1,13 @@
-//! mTLS: who is at the other end, and certificates that change while a process runs.
+//! Mutual TLS between the members of a farm, with certificates that can be renewed while a process
+//! runs.
 //!
-//! An [`Identity`] is a directory with a key, a certificate and the cluster's CA
-//! certificates. [`channel`] dials coordinators as that identity, [`accept`] takes
-//! connections as it; both read it anew for every connection, so that
-//! [`Identity::reload`] is all that a renewal needs. A connection ends with the
-//! certificate of its other end ([`Connection`]).
+//! An [`Identity`] is a directory with a key, a certificate and the cluster's CA certificates.
+//! [`channel`] connects to coordinators with that identity, and [`accept`] accepts connections with
+//! it. Both use the current certificate for each new connection, so a renewal only needs
+//! [`Identity::reload`]. A [`Connection`] closes when its peer's certificate expires.
 //!
-//! TLS 1.3 only, and no session is resumed: a resumed one would skip the check of the
-//! client's certificate.
+//! Only TLS 1.3 is supported. Session resumption is disabled, because it would skip the
+//! verification of the client's certificate.
 
 mod accept;
 mod certificate;
@@ -38,30 +38,34 @@ pub use identity::{Current, Identity, IdentityError};
 pub use pace::{Pace, Unsent};
 pub use token::{JoinToken, ParseTokenError};
 
-/// The name in every coordinator's certificate. Constant, so that addresses can change.
+/// The DNS name in every coordinator's certificate. It is constant, so that coordinators' addresses
+/// can change.
 pub const SERVER_NAME: &str = "coordinator.steading.internal";
 
-/// The name in every agent's, by which it serves other agents. Never the coordinators'.
+/// The DNS name in every agent's certificate, used when serving other agents. It must differ from
+/// the coordinators' name.
 pub const AGENT_NAME: &str = "agent.steading.internal";
 
-/// HTTP/2, which is all that gRPC speaks.
+/// The ALPN identifier of HTTP/2, which gRPC requires.
 const ALPN: &[u8] = b"h2";
 
-/// What may wait in a socket to be sent, bytes. On a slow line a ping waits behind all of it, and then the connection is
-/// given up.
+/// Limit on unsent data in a socket. On a slow link, a keepalive ping queues behind this data, and
+/// a late ping closes the connection.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
-/// What an agent serves to others: `steading_cas::peer`.
+/// The ALPN identifier of the agent-to-agent blob protocol in `steading_cas::peer`.
 const AGENT_ALPN: &[u8] = b"steading-blobs/1";
 
-/// Makes aws-lc-rs the process' crypto provider. First in `main`; a second call changes
-/// nothing.
+/// Installs aws-lc-rs as the process-wide crypto provider. Call this at the start of `main`.
+/// Further calls have no effect.
 pub fn install_crypto_provider() {
-    // An error says that there is one already, and this is the only one that is linked.
+    // An error means that a provider is already installed. It must be the same one, because no
+    // other is linked.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 }
 
-/// AES-128 comes first, as in Go and BoringSSL: it is as strong as the certificates' P-256, in 10 rounds for 14.
+/// Returns the crypto provider, with AES-128 preferred as in Go and BoringSSL. AES-128 matches the
+/// strength of the P-256 certificates, and needs 10 rounds instead of the 14 of AES-256.
 fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     let first = rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;

@@ -1,4 +1,5 @@
-//! How fast a line takes what is sent on it: bytes over the time in which any of them waited to leave.
+//! Estimates a link's send throughput, as the bytes sent divided by the time during which any
+//! message was waiting to be sent.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -7,14 +8,15 @@ use tokio::time::Instant;
 
 use super::UNSENT_BYTES_MAX;
 
-/// A shorter message says nothing of the line: the kernel takes most of it at once.
+/// Smaller messages are not measured, because the kernel buffers most of their data immediately.
 const MESSAGE_BYTES_MIN: u64 = 2 * UNSENT_BYTES_MAX as u64;
 
-/// So many bytes have left before anything is said; beyond so many, all before counts half.
+/// The minimum bytes sent before an estimate is reported. Beyond `KNOWN_BYTES_MAX`, the totals are
+/// halved so that older data counts less.
 const KNOWN_BYTES_MIN: u64 = 2 << 20;
 const KNOWN_BYTES_MAX: u64 = 16 << 20;
 
-/// Of one line, one way. Clones share it.
+/// Measures the throughput of one link in one direction. Clones share the measurements.
 #[derive(Clone, Debug, Default)]
 pub struct Pace(Arc<Mutex<Sent>>);
 
@@ -22,17 +24,19 @@ pub struct Pace(Arc<Mutex<Sent>>);
 struct Sent {
     bytes: u64,
     took: Duration,
-    /// Messages that have not left, and up to when their wait is in `took`.
+    /// The number of messages not yet sent. `until` is the time up to which their wait has been
+    /// added to `took`.
     waiting: usize,
     until: Option<Instant>,
 }
 
-/// A message, which has left when this is dropped.
+/// A guard for a message that is waiting to be sent. Drop the guard when the message has been sent.
 #[derive(Debug)]
 pub struct Unsent(Pace, u64);
 
 impl Pace {
-    /// A message of so many bytes begins to wait. None where it does not count.
+    /// Starts measuring a message of `bytes` bytes. Returns `None` if the message is too small to
+    /// measure.
     pub fn begin(&self, bytes: u64) -> Option<Unsent> {
         (bytes >= MESSAGE_BYTES_MIN).then(|| {
             self.now().waiting += 1;
@@ -40,7 +44,7 @@ impl Pace {
         })
     }
 
-    /// Whether it was seen to take more than so many bytes a second of late.
+    /// Whether the recent throughput is known to exceed `bytes_per_s`.
     pub fn is_above(&self, bytes_per_s: f64) -> bool {
         let sent = self.now();
         sent.bytes >= KNOWN_BYTES_MIN && sent.bytes as f64 > bytes_per_s * sent.took.as_secs_f64()

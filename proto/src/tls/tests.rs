@@ -1,3 +1,6 @@
+//! Tests mTLS over loopback connections: which certificates are accepted, certificate reloads,
+//! pinning and connection limits.
+
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::PathBuf;
@@ -37,11 +40,12 @@ async fn who_is_no_member_is_turned_away() {
     let (farm, other) = (Farm::new(), Farm::new());
     let server = farm.member("spiffe://c0ffee/coordinator/1");
     let agent = "spiffe://c0ffee/agent/a";
-    // Another CA signed it, though the client believes the server.
+    // The client trusts the server, but its own certificate comes from another CA.
     refused(&server, &farm.identity(other.leaf(agent, DAY))).await;
-    // It is not good yet.
+    // The certificate is not valid yet.
     refused(&server, &farm.identity(farm.leaf(agent, (24, 48)))).await;
-    // Of another cluster under the same CA. It would not believe the server either.
+    // The certificate comes from the same CA but names another cluster. Such a client would reject
+    // the server too.
     refused(&server, &farm.identity(farm.leaf("spiffe://beef/agent/a", DAY))).await;
 }
 
@@ -128,7 +132,7 @@ async fn a_client_follows_a_chain_and_a_server_none_for_an_agent() {
     agent.bundle = farm.ca.pem();
     refused(&server, &stored(&agent)).await;
 
-    // A CA that is to be believed no more.
+    // A client that has retired the second CA rejects the server.
     let mut wary = farm.files(farm.leaf("spiffe://c0ffee/agent/a", DAY));
     wary.retired = second.ca.pem();
     refused(&server, &stored(&wary)).await;
@@ -144,13 +148,14 @@ async fn coordinators_are_believed_when_the_founder_that_signed_their_ca_is_gone
     let mut agent = second.files(second.leaf("spiffe://c0ffee/agent/a", DAY));
     agent.retired = farm.ca.pem();
     meet(&stored(&server), &stored(&agent)).await.unwrap();
-    // Nor does it keep out who came later than all that the agent knows.
+    // The retired founding CA does not block a coordinator that joined after all CAs that the agent
+    // knows.
     let later = second.second_ca();
     let mut new = later.files(later.leaf("spiffe://c0ffee/coordinator/4", DAY));
     new.certificates += &[&later, &second, &farm].map(|it| it.ca.pem()).concat();
     new.bundle = second.ca.pem();
     meet(&stored(&new), &stored(&agent)).await.unwrap();
-    // What the founder's key signs now is not.
+    // A new CA that only the retired founding key has signed is rejected.
     let third = farm.second_ca();
     let mut stranger = third.files(third.leaf("spiffe://c0ffee/coordinator/3", DAY));
     stranger.certificates += &third.ca.pem();
@@ -194,10 +199,10 @@ async fn who_joins_knows_the_farm_by_the_key_of_its_ca() {
     assert_eq!(pin.to_string().parse(), Ok(pin));
     assert!(pinned(&server, pin).await.unwrap().certified.is_none());
     pinned(&server, SpkiHash::of(other.ca.der()).unwrap()).await.unwrap_err();
-    // The hash of the server's own key is no CA's.
+    // A pin must match a CA's key, not the server's own key.
     let leaf = CertificateDer::from(pem(&files.certificates));
     pinned(&server, SpkiHash::of(&leaf).unwrap()).await.unwrap_err();
-    // An agent must not stand in for a coordinator.
+    // An agent must not be accepted as a coordinator.
     let mut files = farm.files(farm.leaf("spiffe://c0ffee/agent/a", DAY));
     files.certificates += &farm.ca.pem();
     pinned(&stored(&files), pin).await.unwrap_err();
@@ -230,7 +235,7 @@ async fn strangers_and_clients_leave_room_for_each_other_and_for_agents() {
     let [agent, ci, person, other] = ["agent/a", "client/ci", "client/person", "client/other"]
         .map(|name| member(&format!("spiffe://c0ffee/{name}")));
     let (mut open, mut want) = (Vec::new(), BTreeSet::new());
-    // Who comes, and whose place is taken.
+    // Each entry is a new connection and the index of the connection that it evicts.
     for (config, cut) in [
         (&agent, None),
         (&stranger, None),
@@ -303,11 +308,11 @@ fn an_endpoint_has_one_spelling() {
     }
 }
 
-/// From and to, hours from now.
+/// The start and end of a validity period, in hours from now.
 type Hours = (i64, i64);
 const DAY: Hours = (-1, 24);
 
-/// One CA, and leaves that it signs.
+/// A test CA that issues leaf certificates.
 struct Farm {
     ca: CertifiedIssuer<'static, KeyPair>,
 }
@@ -327,7 +332,7 @@ impl Farm {
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
         params.subject_alt_names.push(SanType::DnsName(SERVER_NAME.try_into().unwrap()));
-        // rcgen makes it of the key, and a renewed certificate is of the same.
+        // rcgen derives the default serial number from the key, which a renewed certificate reuses.
         let serial = SpkiHash::of_key(KeyPair::generate().unwrap().public_key_raw());
         params.serial_number = Some(SerialNumber::from_slice(&serial.0[..16]));
         params.extended_key_usages =
@@ -373,7 +378,8 @@ fn ca_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    // Two CAs of one name would be tried for each other's certificates.
+    // Give each CA a unique name. Otherwise the verifier would try one CA for the other's
+    // certificates.
     let name = KeyPair::generate().unwrap();
     params
         .distinguished_name
@@ -407,7 +413,7 @@ async fn refused(server: &Arc<Identity>, client: &Arc<Identity>) {
     meet(server, client).await.unwrap_err();
 }
 
-/// The client connects and the server says a byte: whom it sees.
+/// Connects `client` to `server` and transfers one byte. Returns the peer as the server sees it.
 async fn meet(server: &Arc<Identity>, client: &Arc<Identity>) -> std::io::Result<Peer> {
     let config = Arc::clone(&client.current().client);
     met(server, |endpoint| async move { connect(&endpoint, config).await?.read_u8().await }).await

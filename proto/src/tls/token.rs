@@ -1,20 +1,22 @@
-//! Join tokens, as people carry them.
+//! The text format of join tokens.
 
 use std::fmt;
 use std::str::FromStr;
 
 use super::certificate::SpkiHash;
 
-/// Longest part of a token, bytes.
+/// Maximum length of a token's ID or secret.
 const PART_BYTES_MAX: usize = 64;
 
-/// A text is no join token.
+/// The string is not a valid join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected the form `ID.SECRET.PIN`, as printed by `stead token create`")]
 pub struct ParseTokenError;
 
-/// `ID.SECRET.PIN`: which token, the proof of having it, and the hash of the public key
-/// of a CA above every coordinator, by which the joiner knows the farm.
+/// A join token of the form `ID.SECRET.PIN`.
+///
+/// `ID` identifies the token, and `SECRET` proves possession of it. `PIN` is the public key hash of
+/// a CA in every coordinator's chain, which lets the joining member authenticate the farm.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     pub id: String,
@@ -23,7 +25,8 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Random bytes of the secrets that this version makes; each is two hexadecimal digits.
+    /// The number of random bytes in a newly generated secret. The secret is encoded in
+    /// hexadecimal.
     pub const SECRET_BYTES: usize = 24;
 }
 
@@ -33,7 +36,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// Without the secret.
+/// Omits the secret.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("JoinToken").field("id", &self.id).finish_non_exhaustive()

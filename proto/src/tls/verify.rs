@@ -45,8 +45,8 @@ use steading_model::{Role, Timestamp};
 use super::certificate::{Certified, SpkiHash, is_made_in, not_after, not_before, now};
 use super::provider;
 
-/// The anchors among these certificates: those that are not over yet, for the library
-/// does not look at an anchor's dates.
+/// Builds a trust store from the unexpired certificates in `bundle`. The filter is needed because
+/// rustls ignores a trust anchor's validity period.
 pub(super) fn anchors(
     bundle: &[CertificateDer<'static>],
     now: UnixTime,
@@ -61,12 +61,13 @@ pub(super) fn anchors(
     Ok(Arc::new(roots))
 }
 
-/// Which servers a client believes.
+/// Verifies a server's certificate on behalf of a client.
 #[derive(Debug)]
 pub(super) enum Servers {
-    /// Those of the cluster that have this role.
+    /// Trusts the cluster's members that have this role.
     Known { inner: Arc<WebPkiServerVerifier>, role: Role, cluster: String, retired: Vec<SpkiHash> },
-    /// A coordinator whose CA has this key: all that a join token says.
+    /// Trusts a coordinator whose chain includes a CA with this key. A join token provides nothing
+    /// more.
     Pinned(SpkiHash),
 }
 
@@ -81,31 +82,31 @@ impl Servers {
     }
 }
 
-/// Of a client: the certificate is optional, and what a caller without one may do is
-/// decided by method.
+/// Verifies a client's certificate on behalf of a server. The certificate is optional, and each RPC
+/// method determines whether callers without one are allowed.
 #[derive(Debug)]
 pub(super) struct Members {
     inner: Arc<dyn ClientCertVerifier>,
     cluster: String,
-    /// Of a coordinator.
+    /// The additional rules that apply if the server is a coordinator.
     more: Option<More>,
 }
 
-/// What a coordinator knows besides the anchors: see the module.
+/// The data that a coordinator needs for the exceptions described in the module documentation.
 #[derive(Debug)]
 struct More {
-    /// None where no CA is retired.
+    /// Verifies certificates from retired CAs. `None` if no CA is retired.
     by_retired: Option<Arc<dyn ClientCertVerifier>>,
     retired: Vec<SpkiHash>,
-    /// When the newest CA that is known begins.
+    /// The start of the validity period of the newest known CA.
     newest: Timestamp,
 }
 
-/// By how much the clocks of two coordinators that made CAs may have differed, milliseconds.
+/// The tolerated clock skew between two coordinators that created CAs.
 const CLOCKS_APART_MS: u64 = 3_600_000;
 
-/// For how long a retired CA's certificate has to be over, milliseconds: it was so when its handshake began,
-/// which is what counts for its connection.
+/// How long a retired CA's certificate must have been expired. This ensures that it was already
+/// expired when the handshake began, which determines how the connection is treated.
 const OVER_FOR_MS: u64 = 60_000;
 
 impl Members {
@@ -113,7 +114,7 @@ impl Members {
         Ok(Self { inner: client_verifier(roots)?, cluster: cluster.to_owned(), more: None })
     }
 
-    /// The same for a coordinator with these CAs.
+    /// Enables the exceptions for a coordinator with these trusted and retired CAs.
     pub(super) fn of_coordinator(
         self,
         bundle: &[CertificateDer<'static>],
@@ -124,14 +125,14 @@ impl Members {
         let more = More {
             by_retired: (!roots.is_empty()).then(|| client_verifier(roots)).transpose()?,
             retired: retired.iter().filter_map(|it| SpkiHash::of(it).ok()).collect(),
-            // One may be of a clock that was ahead.
+            // Ignore start times in the future, which come from a clock that ran ahead.
             newest: begins.filter(|it| *it <= now()).max().unwrap_or_default(),
         };
         Ok(Self { more: Some(more), ..self })
     }
 }
 
-/// Those of the CAs that are not retired: no chain leads through another.
+/// Removes retired CAs from a chain, so that verification cannot pass through them.
 fn not_retired<'a>(chain: &[CertificateDer<'a>], retired: &[SpkiHash]) -> Vec<CertificateDer<'a>> {
     let stays =
         |it: &&CertificateDer<'_>| SpkiHash::of(it).is_ok_and(|key| !retired.contains(&key));
@@ -141,7 +142,7 @@ fn not_retired<'a>(chain: &[CertificateDer<'a>], retired: &[SpkiHash]) -> Vec<Ce
 fn client_verifier(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     WebPkiClientVerifier::builder_with_provider(roots, provider())
         .allow_unauthenticated()
-        // Names of CAs are for choosing among several certificates; a member has one.
+        // CA name hints help a client choose among several certificates, but a member has only one.
         .clear_root_hint_subjects()
         .build()
         .map_err(|error| Error::General(error.to_string()))
@@ -181,7 +182,8 @@ impl ServerCertVerifier for Servers {
         };
         match self {
             Self::Known { inner, role, cluster, retired } => {
-                // It ends at the first CA that is believed, whoever signed that long ago: the founder may be gone.
+                // Verification stops at the first trusted CA, regardless of its issuer, because the
+                // founding coordinator may have left.
                 let (verified, id) = verify(inner, &not_retired(intermediates, retired))?;
                 (id.role() == *role && id.cluster() == cluster).then_some(verified)
             }

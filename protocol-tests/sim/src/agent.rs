@@ -1,6 +1,10 @@
-//! Agents as they behave: accept, wait for the acknowledgement, start; renew; freeze at
-//! the deadline, which counts from the sending; kill what is refused; register anew
-//! only when nothing of an earlier start is left.
+//! A model of the agent's side of the lease protocol.
+//!
+//! - An agent accepts an offer, and starts the job only after the acknowledgement.
+//! - It renews its leases, and freezes a job at the lease deadline. The deadline is measured from
+//!   the time the renewal was sent.
+//! - It kills a job whose lease is refused.
+//! - It registers again only after all jobs of its previous process are gone.
 
 mod attempts;
 mod faults;
@@ -21,34 +25,38 @@ use super::world::{AgentEvent, Event, Flow, World};
 
 const LEASE: Us = LEASE_AGENT_MS * MS;
 
-/// The labels of large agents, which take strangers' jobs too.
+/// Labels of large agents, which also accept untrusted jobs.
 const LARGE: [&str; 3] = ["large", "foreign/large", "foreign/self-hosted"];
 
-/// How long an agent tries to give a lease back.
+/// How long an agent retries releasing a lease.
 const RELEASE_WAIT: Us = 5 * S;
 
-/// How long it asks the coordinators to take back what it has not started.
+/// How long a preempted agent retries returning the leases of jobs that it has not started.
 const HAND_BACK_WAIT: Us = 10 * S;
 
-/// How long a frozen job is kept; shorter than the product's, so that it happens.
+/// How long a job may stay frozen before the agent releases its lease. Shorter than in production,
+/// so that simulations reach the limit.
 const FROZEN_MAX: Us = 60 * S;
 
-/// What an agent's supervisor may be late by: "within a second".
+/// Maximum delay between a lease deadline and the supervisor freezing the job. The protocol allows
+/// one second.
 const FENCE_MAX: Us = 900 * MS;
 
-/// Renewal times without an answer to the connection's pings after which it is given up.
+/// Number of consecutive renewal periods with unanswered pings that an agent tolerates before it
+/// drops the connection.
 const SILENT_MAX: u32 = 4;
 
-/// From the notice until the machine is gone.
+/// Time from a preemption notice until the machine is shut down.
 const NOTICE: Us = 15 * S;
 
-/// Of that, what is kept for stopping what has not ended by itself.
+/// The final part of the preemption notice period, reserved for stopping unfinished jobs.
 const RESERVE: Us = 5 * S;
 
-/// Where a lease stands at its agent.
+/// The state of a leased job on its agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Accepted; starts once that is acknowledged and a slot is free.
+    /// The agent accepted the offer. The job starts once the acceptance is acknowledged and a slot
+    /// is free.
     Waiting,
     Running {
         ends: Us,
@@ -57,22 +65,23 @@ pub(crate) enum Phase {
         left: Us,
         since: Us,
     },
-    /// Refused: its processes are being killed.
+    /// The lease was refused, and the job's processes are being killed.
     Dying,
-    /// Its processes are gone, and the coordinator is being told.
+    /// The job's processes have exited, and the agent is reporting to the coordinator.
     Over,
 }
 
 /// One lease that an agent holds.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
-    /// On the agent's clock; 0: never acknowledged.
+    /// Lease expiry on the agent's clock, or 0 if the lease was never acknowledged.
     deadline: Us,
     pub(crate) phase: Phase,
     cancel: bool,
-    /// Its agent leaves: it ends, and is given back.
+    /// Set when the agent is shutting down. The job is stopped and its lease released.
     stop: bool,
-    /// Events of an earlier start or end are of an earlier turn.
+    /// Generation counter that identifies stale `JobEnd` events. Incremented whenever the job's
+    /// scheduled end becomes invalid.
     turn: u32,
 }
 
@@ -86,7 +95,7 @@ pub(crate) struct Agent {
     pub(crate) up: bool,
     pub(crate) life: u32,
     pub(crate) paused_until: Us,
-    /// The whole machine stands still, not only the agent.
+    /// True if the pause affects the whole machine, including jobs, and not only the agent process.
     machine_paused: bool,
     pub(crate) inbox: Vec<Event>,
     identity: Option<(AgentId, Incarnation)>,
@@ -96,7 +105,7 @@ pub(crate) struct Agent {
     pub(crate) held: BTreeMap<Lease, Held>,
     sequence: u64,
     unanswered: BTreeMap<u64, Us>,
-    /// Renewal times in a row at which nobody was at the connection's other end.
+    /// Number of consecutive renewal periods in which the coordinator did not answer pings.
     silent: u32,
     draining: bool,
     back_after: Us,
@@ -139,12 +148,12 @@ impl Agent {
         format!("up {}, {:?}, conn {:?}, {:?}", self.up, self.identity, self.conn, self.held)
     }
 
-    /// Its clock.
+    /// Converts simulation time to the agent's drifting clock.
     const fn local(&self, now: Us) -> Us {
         (now as i64 + now as i64 * self.rate_ppm / 1_000_000) as u64
     }
 
-    /// When its clock shows `local`, rounded up.
+    /// Converts a time on the agent's clock to simulation time, rounding up.
     const fn global(&self, local: Us) -> Us {
         (local as i64 * 1_000_000 / (1_000_000 + self.rate_ppm)) as u64 + 2
     }
@@ -170,7 +179,8 @@ impl World {
         if this.life != life {
             return;
         }
-        // The supervisor goes on while its agent is stopped, but not while the machine is.
+        // The supervisor keeps running while the agent process is paused, but not while the whole
+        // machine is paused.
         let supervisors = matches!(
             what,
             AgentEvent::Supervise(_)
@@ -212,7 +222,7 @@ impl World {
         self.queue.push(self.now + after, Event::Agent { agent, life, what });
     }
 
-    /// The process starts: what an earlier one left is killed first.
+    /// Starts the agent process, after killing any jobs left by the previous process.
     fn start_agent(&mut self, agent: usize) {
         for lease in std::mem::take(&mut self.agents[agent].held).into_keys() {
             self.rests(agent, lease);
@@ -261,7 +271,7 @@ impl World {
         self.later(agent, pause, AgentEvent::Connect);
     }
 
-    /// The connection is no more.
+    /// Handles a closed session: the agent reconnects, or restarts if its registration is stale.
     pub(crate) fn disconnected(&mut self, agent: usize, conn: u64, end: End, hint: Option<usize>) {
         let this = &mut self.agents[agent];
         if this.conn != Some(conn) || !this.up {
@@ -278,8 +288,8 @@ impl World {
         }
     }
 
-    /// Another process took its name's place. It kills everything, waits for that, and
-    /// comes back.
+    /// Restarts an agent after another process has registered under its name. The agent kills all
+    /// of its jobs before it registers again.
     fn begin_anew(&mut self, agent: usize) {
         self.trace.tell(self.now, || format!("agent {agent} is stale"));
         let this = &mut self.agents[agent];
@@ -297,7 +307,8 @@ impl World {
         }
     }
 
-    /// The next sequence number; the lease counts from now.
+    /// Allocates the next sequence number and records the send time, from which the lease deadline
+    /// is measured.
     fn count(&mut self, agent: usize) -> u64 {
         let now = self.now;
         let this = &mut self.agents[agent];
@@ -311,7 +322,7 @@ impl World {
         let this = &self.agents[agent];
         let local = this.local(self.now);
         let Some(conn) = this.conn else { return };
-        // The connection's own pings.
+        // Model the connection's keepalive pings.
         let answers = self.answers(conn);
         let this = &mut self.agents[agent];
         this.silent = if answers { 0 } else { this.silent + 1 };
@@ -327,7 +338,7 @@ impl World {
         }
     }
 
-    /// The session said something.
+    /// Handles a session message from the coordinator.
     pub(crate) fn hear(&mut self, agent: usize, conn: u64, hear: Hear) {
         let this = &mut self.agents[agent];
         if this.is_paused(self.now) {
@@ -403,7 +414,8 @@ impl World {
                 self.agents[agent].identity = registered;
                 self.connect_agent(agent);
             }
-            // What an earlier process had said came late, and after what this one said first.
+            // A delayed registration from an earlier process arrived after this process's first
+            // attempt.
             (Purpose::Register, Err(Rejection::IncarnationStale)) => self.begin_anew(agent),
             (Purpose::Register, Err(rejection)) => {
                 self.ensure(Err(format!("agent {agent} may not register: {rejection}")));

@@ -1,5 +1,7 @@
-//! What must hold, checked on every wave that any replica applies: one state of the
-//! auditor's own goes through the one history that there may be.
+//! Checks safety invariants on every batch of proposals that a replica applies.
+//!
+//! The audit applies each batch once to its own reference state. Every replica must match that
+//! single history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,32 +11,33 @@ use steading_model::{AgentId, Conclusion, Incarnation, JobId, RunId, Timestamp, 
 use super::promotion::Notary;
 use super::tally::{Seen, Tally};
 
-/// The row of counters, which a rejection changes too.
+/// Key of the row that holds the state's counters. This is the only row that a rejected proposal
+/// may change.
 const META_KEY: &[u8] = &[0];
 
-/// The history, and what was promised to those outside.
+/// The reference history, and the acknowledgements given to clients and agents.
 #[derive(Debug)]
 pub(crate) struct Audit {
     pub(crate) state: State,
     /// Index of the last entry that any replica applied.
     pub(crate) last: u64,
-    /// By index: the state behind it. Its versions share what did not change.
+    /// The state after each log index. The versions share unchanged data.
     states: BTreeMap<u64, State>,
-    /// What clients were told: their request id made this run.
+    /// The run that each request ID created.
     admitted: BTreeMap<String, RunId>,
     acknowledged: BTreeMap<String, (RunId, u64)>,
-    /// Successes whose report was acknowledged: the job's run, where it was not forgotten by
-    /// then, and the last entry that anybody had applied.
+    /// Jobs whose success was acknowledged to the agent. Each value holds the job's run, unless
+    /// already removed, and the last applied log index at that time.
     reported: BTreeMap<JobId, (Option<RunId>, u64)>,
     completed: BTreeSet<Work>,
     succeeded: BTreeSet<JobId>,
     planned: BTreeSet<(RunId, u32)>,
     legs: BTreeSet<(RunId, String, u32)>,
     incarnations: BTreeMap<String, Incarnation>,
-    /// Every epoch that was granted, and the last before the present proposal.
+    /// Every lease epoch granted so far.
     epochs: BTreeSet<u64>,
     epoch: u64,
-    /// Runs that were forgotten because there were enough of them.
+    /// Runs removed by the retention limit.
     retired: BTreeSet<RunId>,
     run: u64,
     job: u64,
@@ -66,7 +69,7 @@ impl Audit {
         }
     }
 
-    /// A replica applied this wave. The first one to do so writes history.
+    /// Applies a batch to the reference state, unless another replica has already applied `index`.
     pub(crate) fn wave(
         &mut self,
         index: u64,
@@ -85,17 +88,18 @@ impl Audit {
         Ok(())
     }
 
-    /// A replica stands at `index` with this chain.
+    /// Checks that a replica's hash chain at `index` matches the reference history.
     pub(crate) fn compare(&mut self, index: u64, chain: [u8; 32]) -> Result<(), String> {
         self.last = self.last.max(index);
-        // An empty directory knows nothing yet.
+        // Index 0 is a replica with an empty data directory, which has no history to compare.
         if index == 0 || self.at(index).chain() == chain {
             return Ok(());
         }
         Err(format!("a replica has another history up to entry {index} than was applied before"))
     }
 
-    /// A replica that started, or went over to a snapshot, stands at `index` with this state.
+    /// Checks that a replica's state at `index` equals the reference state. Called after a replica
+    /// starts or installs a snapshot.
     pub(crate) fn same(&self, index: u64, state: &State) -> Result<(), String> {
         ensure(index == 0 || self.at(index) == state, || {
             format!("a replica has the history up to entry {index}, but not its state")
@@ -221,8 +225,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Whoever gives back what it has not started takes nothing away from the job, and can
-    /// give back only what it holds.
+    /// Checks that only the lease holder can hand back a lease, and that doing so does not use up
+    /// one of the job's retries.
     fn handed_back(
         &mut self,
         before: &State,
@@ -261,7 +265,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Every job of the run that was written.
+    /// Checks every job of `run` that the proposal changed, and that a finished run restarts only
+    /// through a retry.
     fn run_changed(&mut self, before: &State, run: RunId) -> Result<(), String> {
         let retries = |state: &State| state.run(run).map(|row| row.retries);
         let goes_on = retries(before) < retries(&self.state) && retries(before).is_some();
@@ -284,7 +289,8 @@ impl Audit {
         ensure(may, || format!("{run} had ended, and goes on"))
     }
 
-    /// An ended run goes on. What is planned anew is forgotten, whatever became of it.
+    /// Checks which jobs a retry removed from a finished run. Jobs listed in `again` are planned
+    /// again, so they may be removed whatever their outcome.
     fn retried(&mut self, before: &State, run: RunId, again: &[String]) -> Result<(), String> {
         let gone: Vec<&Job> =
             before.jobs_of(run).filter(|job| self.state.job(job.id).is_none()).collect();
@@ -304,8 +310,8 @@ impl Audit {
         Ok(())
     }
 
-    /// A job of a run that goes on: it had failed, or was cancelled, and waits for its turn; or
-    /// makes room in its group for another.
+    /// Checks a job that a retry reopened. The job must have failed or been cancelled, and must now
+    /// be queued, or cancelled by its concurrency group.
     fn tried_again(&self, before: &State, job: &Job) -> Result<(), String> {
         let was = before.job(job.id).and_then(Job::outcome).map(|outcome| outcome.conclusion);
         let failed = matches!(was, Some(Conclusion::Failure | Conclusion::Cancelled));
@@ -315,7 +321,7 @@ impl Audit {
         ensure(right, || format!("{} had ended with {was:?}, and is {:?}", job.id, job.status))
     }
 
-    /// Who holds a lease in a concurrency group has it alone.
+    /// Checks that at most one member of each concurrency group has leased jobs.
     fn alone_in_groups(state: &State) -> Result<(), String> {
         let mut holders = BTreeMap::new();
         for job in state.leased() {
@@ -356,7 +362,8 @@ impl Audit {
             JobStatus::Leased { epoch, .. } => {
                 self.tally.saw(Seen::Assigned);
                 self.tally.saw_many(Seen::BehindLock, job.definition.key.contains('/').into());
-                // Those of one proposal come in the order of its decisions.
+                // Within one proposal, epochs follow the order of the assignments, so compare with
+                // the last epoch before the proposal.
                 let new = epoch.counter() > self.epoch && self.epochs.insert(epoch.counter());
                 ensure(new, || format!("{epoch} was granted before"))?;
                 let attempts = before.map_or(0, |job| job.attempts);
@@ -371,7 +378,8 @@ impl Audit {
         }
     }
 
-    /// A client was told that its request made this run.
+    /// Records that a client received `run` as the result of request `id`. Fails if the same
+    /// request returned a different run earlier.
     pub(crate) fn acknowledge(&mut self, id: &str, run: RunId) -> Result<(), String> {
         let known = self.acknowledged.insert(id.to_owned(), (run, self.last));
         ensure(known.is_none_or(|(known, _)| known == run), || {
@@ -379,13 +387,14 @@ impl Audit {
         })
     }
 
-    /// An agent was told that its report of a success is recorded.
+    /// Records that the coordinator acknowledged an agent's report of a successful job.
     pub(crate) fn reported(&mut self, lease: Lease) {
         let run = self.state.job(lease.work.job).map(|job| job.run);
         self.reported.insert(lease.work.job, (run, self.last));
     }
 
-    /// Everything that was promised, in a state that has applied `index`.
+    /// Checks the invariants of `state`, and that it contains every run and success acknowledged up
+    /// to log index `index`.
     pub(crate) fn check(&self, state: &State, index: u64) -> Result<(), String> {
         state.check_invariants()?;
         Self::alone_in_groups(state)?;
@@ -396,8 +405,8 @@ impl Audit {
             ensure(there, || format!("acknowledged {run} is lost"))?;
         }
         for (id, (run, _)) in self.reported.iter().filter(|(_, (_, at))| *at <= index) {
-            // A success ends its job for good, also one that was being cancelled: no other
-            // outcome takes its place, no other attempt, and only its run takes it away.
+            // A success is final, even for a job that was being cancelled. No other outcome or
+            // attempt may replace it, and it disappears only with its run.
             let kept = match state.job(*id) {
                 Some(job) => job.outcome().is_some_and(|it| it.conclusion == Conclusion::Success),
                 None => run.is_none_or(|run| self.retired.contains(&run)),

@@ -1,5 +1,5 @@
-//! Unary calls of agents and clients: tried at one replica after the other until an
-//! answer comes, or until it is too late.
+//! Simulated unary RPCs to the coordinators. A call is retried on one replica after another until
+//! it gets a response or its deadline passes.
 
 use steading_core::{Effect, Lease, Proposal, Rejection};
 
@@ -8,11 +8,11 @@ use super::queue::{MS, S, Us};
 use super::shell::Told;
 use super::world::{Event, Packet, World};
 
-/// What a call is for.
+/// The kind of a call, which determines how the caller handles the response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Register,
-    /// `success`: the report says so.
+    /// Reports a finished job. `success` is true if the job succeeded.
     Complete {
         lease: Lease,
         success: bool,
@@ -20,9 +20,9 @@ pub(crate) enum Purpose {
     Release(Lease),
     Claim,
     Resolve,
-    /// Of leases that were not started, by an agent whose machine is taken away.
+    /// A preempted agent returns the leases of jobs that it has not started.
     HandBack(Vec<Lease>),
-    /// `good`: nothing is wrong with it.
+    /// Submits a run. `good` is true if the submission is valid.
     Submit {
         id: String,
         good: bool,
@@ -32,28 +32,28 @@ pub(crate) enum Purpose {
     },
     Cancel,
     Retry,
-    /// Of an operator.
+    /// An administrative request from an operator.
     Operate,
-    /// Of a replica: to become one, and to say that it is one.
+    /// A new replica requests admission to the cluster.
     Admit,
     Announce,
 }
 
-/// A call that has no answer yet.
+/// A call that is waiting for a response.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) purpose: Purpose,
     pub(crate) proposal: Proposal,
     pub(crate) target: usize,
-    /// Given up after this.
+    /// Deadline after which the call is no longer retried.
     pub(crate) until: Us,
 }
 
-/// How a call ended.
+/// The result of a call.
 pub(crate) type Answered = Result<Vec<Effect>, Rejection>;
 
 impl World {
-    /// Makes a call.
+    /// Starts a call to the replica that the caller currently targets.
     pub(crate) fn ask(&mut self, who: Peer, purpose: Purpose, proposal: Proposal, until: Us) {
         let target = match who {
             Peer::Agent(agent) => self.agents[agent].target,
@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    /// A call was answered.
+    /// Handles the response to call `number`.
     pub(crate) fn told(&mut self, who: Peer, number: u64, told: Told, hint: Option<usize>) {
         if let Peer::Agent(agent) = who
             && self.agents[agent].is_paused(self.now)
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    /// No answer came: another replica may know.
+    /// Retries a timed-out call on the next replica.
     pub(crate) fn call_timeout(&mut self, who: Peer, number: u64) {
         if let Some(call) = self.calls(who).remove(&number) {
             let target = (call.target + 1) % self.hosts.len();

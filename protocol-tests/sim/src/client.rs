@@ -1,4 +1,5 @@
-//! Clients: they submit, ask twice, cancel, and make mistakes.
+//! Simulated clients that submit, watch, cancel and retry runs. They also send duplicate and
+//! invalid requests.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,10 @@ use super::net::Peer;
 use super::queue::{MS, S, Us};
 use super::world::{Event, World};
 
-/// Never.
+/// A deadline that never passes.
 const NO_END: Us = Us::MAX;
 
-/// Somebody with pipelines.
+/// A simulated user who submits workflows.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     pub(crate) target: usize,
@@ -25,31 +26,32 @@ pub(crate) struct Client {
     seen: BTreeMap<RunId, Seen>,
 }
 
-/// What a client saw of a run, at whichever replica.
+/// The latest state of a run that a client has observed on any replica.
 #[derive(Debug, Default)]
 struct Seen {
     version: u64,
-    /// How often it was tried again.
+    /// Number of times the run was retried.
     retries: u32,
     conclusion: Option<Conclusion>,
     ended: BTreeMap<JobId, Conclusion>,
 }
 
 impl Client {
-    /// Whether it waits for no answer.
+    /// Whether the client has no pending calls.
     pub(crate) fn is_idle(&self) -> bool {
         self.calls.is_empty()
     }
 }
 
 impl Seen {
-    /// Takes in what is newer than what was seen, as a watch does.
+    /// Applies changes newer than the last observed version, as a watch does. Fails if a conclusion
+    /// changed without a retry.
     fn look(&mut self, state: &State, id: RunId) -> Result<(), String> {
         let Some(run) = state.run(id).filter(|run| run.version > self.version) else {
             return Ok(());
         };
         if run.retries != self.retries {
-            // All that was an end is none any more.
+            // A retry reopens the run, so discard the conclusions observed so far.
             *self = Self { retries: run.retries, ..Self::default() };
         }
         for job in state.jobs_of_changed_since(id, self.version) {
@@ -70,7 +72,7 @@ impl Seen {
 }
 
 impl World {
-    /// A client does the next thing.
+    /// Performs the client's next random action and schedules the one after it.
     pub(crate) fn client(&mut self, client: usize) {
         if !self.stormy {
             return self.give_up_requests(client);
@@ -105,7 +107,8 @@ impl World {
         let mut planned = dag::first_plan(&run.submission);
         let good = !self.dice.chance(1, 12);
         if !good && let Some(job) = planned.jobs.first().cloned() {
-            // The same leg twice: refused, after the run was half admitted.
+            // Make the submission invalid with a duplicate job, which is rejected only after the
+            // run is partly admitted.
             planned.jobs.push(job);
         }
         let sealed = !good || self.dice.chance(7, 8);
@@ -120,7 +123,8 @@ impl World {
         }
     }
 
-    /// Looks at its runs at some replica, which may lag behind the one it looked at before.
+    /// Reads the client's runs from a random replica, which may lag behind the replica read last
+    /// time.
     fn watch(&mut self, client: usize) {
         let replica = self.dice.below(self.hosts.len() as u64) as usize;
         let Some(member) = &self.hosts[replica].member else { return };
@@ -147,7 +151,8 @@ impl World {
         self.ask(Peer::Client(client), Purpose::Cancel, proposal, NO_END);
     }
 
-    /// As a leader would that was asked to: it knows the pipeline, and what became of it.
+    /// Retries an unsuccessful run. The client builds the proposal as a leader would, from the
+    /// workflow and the run's results.
     fn retry_some_run(&mut self, client: usize) {
         let runs = &self.clients[client].runs;
         let ended = |run: &&RunId| {
@@ -189,7 +194,7 @@ impl World {
             (Purpose::Retry, Err(rejection)) => {
                 let fine = matches!(
                     rejection,
-                    // Somebody else retried it, or it was forgotten.
+                    // Another request already retried the run, or retention removed it.
                     Rejection::RunGoesOn
                         | Rejection::PlanRevision { .. }
                         | Rejection::NothingToRetry

@@ -1,5 +1,7 @@
-//! Pipelines without text: a small graph of jobs that a number stands for, and the
-//! planner's stand-in, which answers for it as the real one does.
+//! Generated workflows and a stand-in for the planner.
+//!
+//! A workflow is a small job graph derived from a number, so the simulator needs no YAML. The
+//! stand-in plans these graphs by the same rules as the real planner.
 
 use std::collections::BTreeSet;
 
@@ -9,19 +11,20 @@ use steading_model::{
     Conclusion, Digest, FailureClass, Principal, ProjectName, RequestId, Resources, StepCounts,
 };
 
-/// Concurrency groups that there are.
+/// Number of distinct concurrency groups.
 const GROUPS: u64 = 3;
 
-/// Most keys of a pipeline.
+/// Maximum number of job definitions in a workflow.
 const KEYS_MAX: u64 = 5;
 
-/// The hash of submissions whose pipelines call workflows.
+/// Digest hash that marks a submission whose workflow calls reusable workflows.
 pub(crate) const WITH_CALLS: [u8; 32] = [2; 32];
 
-/// What the keys of a pipeline's calls begin with, by their numbers.
+/// Key prefix for each job index. Jobs with the same non-empty prefix belong to one reusable
+/// workflow call.
 const CALLS: [&str; KEYS_MAX as usize] = ["", "a/", "a/", "b/", ""];
 
-/// One key under `jobs:`.
+/// One job definition, corresponding to a key under `jobs:`.
 #[derive(Clone, Debug)]
 struct Key {
     name: String,
@@ -30,22 +33,22 @@ struct Key {
     labels: Vec<String>,
     fail_fast: bool,
     max_parallel: u32,
-    /// Runs whatever became of what it needs.
+    /// Whether the job runs regardless of the results of its dependencies, like `if: always()`.
     always: bool,
     continue_on_error: bool,
     concurrency: Option<Concurrency>,
-    /// That of the call which it is in.
+    /// The lock job that holds the concurrency group of the enclosing reusable workflow call.
     lock: Option<NewJob>,
 }
 
-/// What a plan comes to.
+/// The jobs produced by one planning pass, and whether the run is now fully planned.
 #[derive(Debug)]
 pub(crate) struct Planned {
     pub(crate) jobs: Vec<NewJob>,
     pub(crate) complete: bool,
 }
 
-/// The pipeline that `submission` names.
+/// Generates the workflow's job definitions, using the size of `submission` as the seed.
 fn keys(submission: &Digest) -> Vec<Key> {
     let mut dice = Dice::new(submission.size);
     let count = 1 + dice.below(KEYS_MAX);
@@ -71,7 +74,8 @@ fn keys(submission: &Digest) -> Vec<Key> {
         if submission.hash != WITH_CALLS || call.is_empty() {
             continue;
         }
-        // The jobs of a call need what their caller does, and each other.
+        // Jobs in a called workflow inherit the caller's dependencies, and may also depend on each
+        // other.
         let (first, key) =
             (CALLS.iter().position(|it| *it == call).unwrap_or(number), &keys[number]);
         let inner = key.needs.iter().filter(|need| **need >= first);
@@ -89,12 +93,12 @@ fn keys(submission: &Digest) -> Vec<Key> {
     keys
 }
 
-/// The plan of a submission before it is a run.
+/// Plans the first jobs of a submission, before the run is admitted.
 pub(crate) fn first_plan(submission: &Digest) -> Planned {
     plan(submission, &BTreeSet::new(), &|_| None, &|_| false)
 }
 
-/// The plan of a run on what has ended.
+/// Plans the next jobs of a run, based on the jobs that have finished.
 pub(crate) fn plan_run(state: &State, run: &Run) -> Planned {
     let created: BTreeSet<&str> =
         state.jobs_of(run.id).map(|job| job.definition.key.as_str()).collect();
@@ -111,7 +115,9 @@ pub(crate) fn plan_run(state: &State, run: &Run) -> Planned {
     plan(&run.definition.submission, &created, &ended, &is_cancelled)
 }
 
-/// `ended`: whether all legs of the key succeeded, if all have ended.
+/// Plans the jobs that are ready and not yet in `created`.
+///
+/// `ended` returns whether all matrix jobs of a key succeeded, or `None` if any is unfinished.
 fn plan(
     submission: &Digest,
     created: &BTreeSet<&str>,
@@ -159,7 +165,7 @@ fn plan(
 }
 
 fn new_job(key: &Key, leg: u32, needed: bool, decided: Option<Outcome>) -> NewJob {
-    // What never runs needs none.
+    // A job that will never run needs no specification.
     let spec_bytes = if decided.is_some() { 0 } else { 1 + u64::from(leg) };
     NewJob {
         key: key.name.clone(),
@@ -185,7 +191,8 @@ fn new_job(key: &Key, leg: u32, needed: bool, decided: Option<Outcome>) -> NewJo
     }
 }
 
-/// In one of so many cases, a group. Jobs and runs share them, so that waits close cycles.
+/// Returns a random concurrency group with probability `1 / one_of`. Jobs and runs share the
+/// groups, so that their waits can form cycles.
 fn some_group(dice: &mut Dice, one_of: u64) -> Option<Concurrency> {
     dice.chance(1, one_of).then(|| Concurrency {
         group: format!("g{}", dice.below(GROUPS)),
@@ -194,7 +201,7 @@ fn some_group(dice: &mut Dice, one_of: u64) -> Option<Concurrency> {
     })
 }
 
-/// Which of a run's keys are planned again when it is retried.
+/// Returns the job keys that must be planned again when `run` is retried.
 pub(crate) fn keys_to_plan_again(state: &State, run: &Run) -> Vec<String> {
     let keys = keys(&run.definition.submission);
     let name = |number: &usize| keys[*number].name.as_str();
@@ -202,7 +209,7 @@ pub(crate) fn keys_to_plan_again(state: &State, run: &Run) -> Vec<String> {
     steading_coordinator::keys_to_plan_again(&needs.collect::<Vec<_>>(), state, run)
 }
 
-/// A run of the pipeline `number`, asked for under `id`.
+/// Builds a run of the workflow generated from `number`, with request ID `id`.
 pub(crate) fn new_run(number: u64, id: &str, priority: i32) -> NewRun {
     let submission = Digest { hash: [1; 32], size: number };
     NewRun {
@@ -217,7 +224,7 @@ pub(crate) fn new_run(number: u64, id: &str, priority: i32) -> NewRun {
     }
 }
 
-/// A request under `id`.
+/// Builds a request with the given ID for the simulator's project and user.
 pub(crate) fn request(id: &str, body: Digest) -> Request {
     Request { project: project(), principal: principal(), id: request_id(id), body }
 }

@@ -1,4 +1,4 @@
-//! Faults as they happen, and how they end.
+//! Injects scheduled faults into the simulation, and heals them.
 
 use steading_coordinator::replica::sim_fs::Faults;
 
@@ -10,7 +10,7 @@ use super::tally::Seen;
 use super::world::{AgentEvent, Event, Heal, World};
 
 impl World {
-    /// A fault of the schedule happens.
+    /// Injects the fault at index `place` of the schedule.
     pub(crate) fn fault(&mut self, place: usize) {
         if !self.stormy {
             return;
@@ -42,7 +42,8 @@ impl World {
             Fault::KillAll { power, down } => {
                 self.saw(if power { Seen::AllPower } else { Seen::AllKilled });
                 for replica in there {
-                    // Where the process is down, its page cache is still there to lose.
+                    // A power cut also discards the page cache of a machine whose process is
+                    // already down.
                     if power {
                         self.hosts[replica].fs.power_cycle(&mut self.dice);
                     }
@@ -63,7 +64,8 @@ impl World {
                 }
             }
             Fault::Transfer { to } => {
-                // Who has no directory yet has no number either.
+                // A replica that has not been admitted yet has no ID, so it cannot become the
+                // leader.
                 let (to, known) = (self.hosts[to].id, !self.hosts[to].is_empty);
                 let leader = self.leader().filter(|leader| self.hosts[*leader].id != to);
                 if let Some(leader) = leader.filter(|_| known) {
@@ -82,7 +84,7 @@ impl World {
             Fault::Strand { agent, lasts } => {
                 if let Some(leader) = self.leader() {
                     self.saw(Seen::Stranded);
-                    // One that has something to lose, if there is one.
+                    // Prefer an agent that holds a lease.
                     let agents = self.agents.len();
                     let mut candidates = (agent..agents).chain(0..agent);
                     let holds = |agent: &usize| !self.agents[*agent].held.is_empty();
@@ -95,7 +97,7 @@ impl World {
                         others.iter().flat_map(move |there| [(of, *there), (*there, of)]).collect()
                     };
                     self.cut(around(here), lasts + 15 * S);
-                    // It hears of its successor late, too.
+                    // Also partition the old leader, so that it learns of the new leader late.
                     self.cut(around(Peer::Replica(leader)), lasts + 3 * S);
                 }
             }
@@ -173,12 +175,13 @@ impl World {
         }
     }
 
-    /// Counts something that happened.
+    /// Increments the coverage counter for `what`.
     pub(crate) const fn saw(&mut self, what: Seen) {
         self.audit.tally.saw(what);
     }
 
-    /// The replica that leads the latest term, as far as anybody knows.
+    /// Returns the replica that considers itself the leader, choosing the highest term if there are
+    /// several.
     pub(crate) fn leader(&mut self) -> Option<usize> {
         let mut best = None;
         for (place, host) in self.hosts.iter_mut().enumerate() {
@@ -190,7 +193,7 @@ impl World {
         best.map(|(_, place)| place)
     }
 
-    /// Whether there was anybody to cut it off from.
+    /// Partitions `replica` from the other replicas. Returns false if there are no other replicas.
     fn isolate(&mut self, replica: usize, lasts: Us) -> bool {
         let here = Peer::Replica(replica);
         let is_other = |other: &usize| *other != replica && !self.hosts[*other].is_gone;
@@ -208,7 +211,7 @@ impl World {
         self.queue.push(self.now + lasts, Event::Heal(Heal::Cuts(cuts)));
     }
 
-    /// A fault ends.
+    /// Ends a fault.
     pub(crate) fn heal(&mut self, heal: Heal) {
         match heal {
             Heal::Cuts(cuts) => {
@@ -228,8 +231,8 @@ impl World {
             }
             Heal::PowerOff { replica, life, down } => {
                 let host = &self.hosts[replica];
-                // The write that it was to be cut in never came. A process of another life
-                // is back already, from this power cut or from something else.
+                // The write that the power cut was meant to interrupt never happened, so cut the
+                // power now. Skip this if the process has restarted since the fault was scheduled.
                 if self.stormy && host.member.is_some() && host.life == life {
                     self.saw(Seen::PowerAtRest);
                     self.hosts[replica].fs.power_cycle(&mut self.dice);
@@ -239,7 +242,7 @@ impl World {
         }
     }
 
-    /// All of them end.
+    /// Ends all disk faults and resumes all paused replicas and agents.
     pub(crate) fn calm_faults(&mut self) {
         for replica in 0..self.hosts.len() {
             let host = &mut self.hosts[replica];

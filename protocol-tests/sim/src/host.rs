@@ -1,5 +1,5 @@
-//! A machine with a replica: its disk, its clock, its process, and what that process
-//! does with what comes in.
+//! A simulated machine that runs a coordinator replica: its disk, its clock and the loop that
+//! processes its inputs.
 
 mod life;
 
@@ -21,25 +21,28 @@ use super::shell::{Out, Say, Shell, View};
 use super::tally::Seen;
 use super::world::{Event, Flow, Packet, World};
 
-/// Rounds that one event may lead to: a proposal's effects ask for another proposal, and so on.
+/// Maximum processing rounds per event. A proposal's effects can trigger further proposals, each of
+/// which needs another round.
 const ROUNDS_MAX: usize = 8;
 
-/// Ticks between two looks at the group.
+/// Ticks between reconciliations of the Raft membership.
 const GROUP_TICKS: u32 = 4;
 
-/// Ticks between two looks at the room on its disk.
+/// Ticks between checks for low disk space.
 const DISK_TICKS: u32 = 20;
 
-/// What the keeper takes for something, ticks: one of these at most.
+/// Upper bounds for the duration of a checkpointer task, in ticks. One bound is chosen at random
+/// per task.
 const KEEPER_TICKS: [u64; 3] = [1, 20, 600];
 
-/// Most ticks that are made up for after a standstill, as the replica's thread has it.
+/// Maximum number of missed ticks replayed after a pause. Mirrors the limit in the real replica
+/// thread.
 const TICKS_CAUGHT_UP_MAX: u32 = 4;
 
-/// The wall's time when the world began, milliseconds.
+/// Wall-clock time at the start of the simulation, in milliseconds since the Unix epoch.
 const WALL_MS: i64 = 1_700_000_000_000;
 
-/// What comes in.
+/// An input to a replica's process.
 #[derive(Debug)]
 pub(crate) enum Input {
     Tick,
@@ -51,36 +54,39 @@ pub(crate) enum Input {
     SnapshotSent { to: u64, arrived: bool },
 }
 
-/// The machine.
+/// A machine that hosts one coordinator replica.
 #[derive(Debug)]
 pub(crate) struct Host {
-    /// The member's number in the group.
+    /// The replica's Raft ID.
     pub(crate) id: u64,
-    /// Names its directory.
+    /// Unique ID of the replica's data directory.
     pub(crate) storage_id: String,
-    /// Who the directory was made for; a founder's for nobody.
+    /// The identity assigned when the replica joined the cluster. `None` for a founding replica.
     pub(crate) joined: Option<Joined>,
-    /// Nobody yet: it has to be admitted.
+    /// Whether the data directory is empty, so that the replica must request admission.
     pub(crate) is_empty: bool,
-    /// Nobody any more.
+    /// Whether the machine has left the cluster permanently.
     pub(crate) is_gone: bool,
-    /// Once it has left, with an empty directory.
+    /// Whether the machine rejoins with an empty data directory after its replica is removed.
     pub(crate) comes_back: bool,
-    /// It is to be taken out as soon as another can take its place.
+    /// Whether the replica is to be removed as soon as a replacement is ready.
     pub(crate) leaves: bool,
-    /// A bit flipped since it was started; the last entry before.
+    /// The last log index before a bit flip was injected. Cleared once a restart has encountered
+    /// the flip.
     pub(crate) flipped: Option<u64>,
-    /// The snapshot in which one flipped. It may be there for long, with nobody needing it.
+    /// The snapshot file with a flipped bit. The corruption may go undetected for a long time if
+    /// nothing reads the file.
     pub(crate) rotten: Option<PathBuf>,
-    /// Its disk was put back, and may lack entries up to this one.
+    /// Set after the disk was rolled back to an older copy. Log entries up to this index may be
+    /// missing.
     pub(crate) lacks: Option<u64>,
-    /// Its disk is nearly full.
+    /// Whether the disk is nearly full.
     pub(crate) is_low: bool,
-    /// The newest feature level of its version.
+    /// The highest feature level that the replica's binary supports.
     pub(crate) knows: u32,
-    /// It was of a later one before.
+    /// Whether the replica was downgraded from a newer version.
     pub(crate) went_back: bool,
-    /// Its own questions to the leader.
+    /// The replica's pending calls to the leader.
     pub(crate) calls: BTreeMap<u64, Call>,
     pub(crate) target: usize,
     pub(crate) fs: SimFs,
@@ -88,24 +94,24 @@ pub(crate) struct Host {
     /// `None` while the process is down.
     pub(crate) member: Option<Member>,
     pub(crate) life: u32,
-    /// How wrong the wall clock is, milliseconds.
+    /// Offset of the wall clock from the true time, in milliseconds.
     pub(crate) offset_ms: i64,
-    /// How wrong all clocks go, millionths.
+    /// Drift of all of the machine's clocks, in parts per million.
     pub(crate) rate_ppm: i64,
-    /// Stopped, or waiting for its disk.
+    /// The time until which the process is paused or blocked on its disk.
     pub(crate) busy_until: Us,
     inbox: VecDeque<Input>,
     ticks_missed: u32,
     ticks: u32,
-    /// The tick at which the keeper is done with what it is at.
+    /// The tick at which the checkpointer finishes its current task.
     pub(crate) kept_at: u32,
     pub(crate) shell: Shell,
     pub(crate) sync_us: Us,
     operations: u64,
     quiet_ticks: u32,
-    /// How long it stays down where its disk stops it.
+    /// How long the process stays down after a disk failure stops it.
     pub(crate) down_us: Us,
-    /// Of the disk, when the last round ended that the replica survived.
+    /// The disk's failure count at the end of the last successful round.
     failures: u64,
 }
 
@@ -147,7 +153,8 @@ impl Host {
         }
     }
 
-    /// Whether its next start may end in a new disk.
+    /// Whether the disk is corrupted or rolled back, so that the next start may require replacing
+    /// it.
     pub(crate) fn is_doomed(&self) -> bool {
         let is_there = |path: &PathBuf| self.fs.bytes(path).is_some();
         self.flipped.is_some() || self.lacks.is_some() || self.rotten.as_ref().is_some_and(is_there)
@@ -163,7 +170,7 @@ impl Host {
         }
     }
 
-    /// Its monotonic clock.
+    /// Converts simulation time to this machine's drifting monotonic clock.
     pub(crate) const fn mono(&self, now: Us) -> Us {
         (now as i64 + now as i64 * self.rate_ppm / 1_000_000) as u64
     }
@@ -175,7 +182,7 @@ impl Host {
 }
 
 impl World {
-    /// Something came in for the replica.
+    /// Delivers an input to the replica, or queues it if the process is paused or busy.
     pub(crate) fn input(&mut self, replica: usize, input: Input) {
         let host = &mut self.hosts[replica];
         if host.member.is_none() {
@@ -191,7 +198,7 @@ impl World {
         self.round(replica, std::iter::once(input));
     }
 
-    /// The process goes on after a standstill.
+    /// Resumes a paused process and handles its queued inputs and missed ticks.
     pub(crate) fn wake(&mut self, replica: usize) {
         let host = &mut self.hosts[replica];
         if host.busy_until > self.now || host.member.is_none() {
@@ -205,7 +212,8 @@ impl World {
         }
     }
 
-    /// The replica stands still until then; whether it would not have for so long anyway.
+    /// Pauses the replica until `until`. Returns false if the replica was already paused for at
+    /// least that long.
     pub(crate) fn stop_until(&mut self, replica: usize, until: Us) -> bool {
         let host = &mut self.hosts[replica];
         let longer = until > host.busy_until;
@@ -222,12 +230,13 @@ impl World {
         let done = self.rounds(replica, inputs, &mut letters, &mut out);
         let host = &self.hosts[replica];
         if done.is_ok() && host.fs.is_off() {
-            // In the middle of what a replica can do without, such as an image or a snapshot
-            // that comes in. But no process goes on without power.
+            // Power failed during a write whose errors the replica tolerates, such as a checkpoint
+            // or an incoming snapshot. The process must still crash.
             let down = host.down_us;
             return self.crash(replica, down);
         }
-        // Where it failed, this is of the rounds before, which had sent it by then.
+        // If the last round failed, these messages come from earlier rounds, which would already
+        // have sent them.
         let delay = self.disk_delay(replica);
         for letter in letters {
             self.send_letter(replica, letter, delay);
@@ -269,7 +278,8 @@ impl World {
                 member.read(reads);
             }
             let processed = member.process();
-            // These did not wait for the disk, and are gone before a write that fails.
+            // These messages are sent without waiting for the disk, so they leave even if the write
+            // fails.
             let early = member.sent_early();
             if processed.is_err() {
                 self.audit.tally.saw_many(Seen::SentUnwritten, early.len() as u64);
@@ -304,7 +314,8 @@ impl World {
                     member.seal()?;
                 }
                 host.ticks += 1;
-                // Under load, too. It takes its time, in which anything may come.
+                // Checkpointing also runs under load, and spans several ticks so that other inputs
+                // interleave with it.
                 if host.ticks >= host.kept_at && member.keep(now / MS) {
                     let ticks_max = KEEPER_TICKS[self.dice.below(3) as usize];
                     let ticks_max = if self.stormy { ticks_max } else { 1 };
@@ -320,7 +331,7 @@ impl World {
                 }
             }
             Input::Letter(letter) => {
-                // What could not be kept comes again.
+                // A snapshot that could not be stored is sent again later.
                 if let Err(error) = member.step(letter) {
                     self.trace.note(78);
                     let untaken = || format!("replica {replica} takes no snapshot: {error:?}");
@@ -381,7 +392,8 @@ impl World {
         for (number, passed) in happened.reads {
             shell.read_done(view, number, passed, out);
         }
-        // Some notices get lost, where a queue is full; then everything is derived anew.
+        // Occasionally drop the effects, as a full queue would. The coordinator must then derive
+        // them again from the state.
         let missed = !happened.effects.is_empty() && self.dice.chance(1, 300);
         let begun = shell.stand(view, leads, out);
         if missed {
@@ -405,7 +417,8 @@ impl World {
         }
     }
 
-    /// How long the disk took for what this round wrote. A slow one makes the replica wait.
+    /// Returns the disk latency for this round's writes. A slow disk also blocks the replica for
+    /// that time.
     fn disk_delay(&mut self, replica: usize) -> Us {
         let host = &mut self.hosts[replica];
         let operations = host.fs.operations();
@@ -451,7 +464,7 @@ impl World {
         }
     }
 
-    /// Who leads, as this replica knows.
+    /// Returns the current leader according to this replica.
     fn leader_hint(&mut self, replica: usize) -> Option<usize> {
         let member = self.hosts[replica].member.as_mut()?;
         let leader = member.standing().1?;

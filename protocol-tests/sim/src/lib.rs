@@ -1,11 +1,13 @@
-//! The simulator: a whole farm in one thread and in virtual time. Real replicas with the
-//! real log on a disk that forgets, the real core; around them the coordinator's shell,
-//! agents and clients as they behave, a network that loses, doubles, delays and cuts, and
-//! a seed that decides it all, so that a seed replays exactly.
+//! A deterministic simulator that runs a whole farm on one thread, in virtual time.
 //!
-//! [`run`] plays one seed. What must hold is checked by [`audit`] on every wave that is
-//! applied, and by [`world`] on every start and thaw of a job; the rest at the end, when
-//! faults have stopped and everything must have come to its end.
+//! The replicas, the Raft log and the state machine are production code, running on a simulated
+//! disk that loses unsynced writes. The rest of the coordinator, the agents and the clients are
+//! models. The network drops, duplicates and delays messages, and can be partitioned. A seed
+//! determines every choice, so a simulation can be replayed exactly.
+//!
+//! [`run`] simulates one seed. The `Audit` checks invariants on every applied batch of proposals,
+//! and the `World` checks them whenever a job starts or thaws. The remaining checks run at the end,
+//! when faults have stopped and all work must have finished.
 
 mod agent;
 mod audit;
@@ -34,28 +36,28 @@ use std::fmt;
 
 use world::World;
 
-/// A world that ended well.
+/// The result of a simulation that violated no invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Of everything that happened: equal for equal worlds.
+    /// Hash of the event trace. Identical simulations have identical hashes.
     pub hash: u64,
-    /// Events.
+    /// Number of events processed.
     pub steps: u64,
-    /// Virtual time, milliseconds.
+    /// Elapsed virtual time, in milliseconds.
     pub virtual_ms: u64,
     pub tally: Tally,
 }
 
-/// A world in which something happened that must not.
+/// The result of a simulation that violated an invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
     pub seed: u64,
     pub what: String,
     pub steps: u64,
     pub hash: u64,
-    /// The faults that had happened by then, by their place in the seed's schedule.
+    /// The faults injected before the violation, each with its index in the seed's fault schedule.
     pub faults: Vec<(usize, String)>,
-    /// The last lines of the story, if it was told.
+    /// The last lines of the trace, if tracing was enabled.
     pub story: Vec<String>,
 }
 
@@ -72,17 +74,17 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Plays one world to its end.
+/// Runs one simulation to completion.
 ///
 /// # Errors
 ///
-/// The [`Violation`], if something happened that must not.
+/// Returns the [`Violation`] if an invariant was violated.
 pub fn run(options: &Options) -> Result<Report, Box<Violation>> {
     World::new(options.clone()).play()
 }
 
-/// Leaves out every fault without which the violation happens all the same, and tells the
-/// story of what is left. At most `tries` worlds are played.
+/// Shrinks a failure by removing each fault that is not needed to cause a violation, then replays
+/// the result with tracing enabled. Tries at most `tries` removals.
 pub fn minimise(options: &Options, found: Box<Violation>, tries: usize) -> Box<Violation> {
     let mut options = options.clone();
     let mut best = found;

@@ -1,8 +1,9 @@
-//! Machines that come and go: disks that are lost or rot, members that are replaced,
-//! groups that grow and shrink. The leader follows the rows by the coordinator's own rule.
+//! Faults that change the cluster's membership: lost, corrupted and rolled-back disks, and added,
+//! removed and replaced replicas. The leader reconciles the Raft membership using the production
+//! code.
 //!
-//! What a voter has acknowledged counts until it is out of the group. So nothing is taken
-//! from the group as long as something that it counts on is gone already: see
+//! A voter's acknowledgements count towards the quorum until the voter has left the group. A disk
+//! is therefore never destroyed while the group still depends on another lost disk. See
 //! [`World::may_lose`].
 
 use std::collections::BTreeMap;
@@ -19,13 +20,13 @@ use super::queue::{MS, S, Us};
 use super::tally::Seen;
 use super::world::{Event, Heal, World};
 
-/// Most machines for replicas, those not counted that are gone for good.
+/// Maximum number of replica machines, excluding those that have left permanently.
 const MACHINES_MAX: usize = 6;
 
-/// What a disk held, to be put back.
+/// A copy of a replica's disk, used to roll the disk back later.
 #[derive(Debug)]
 pub(crate) struct DiskCopy {
-    /// Whose it is.
+    /// Raft ID of the replica whose disk was copied.
     id: u64,
     fs: SimFs,
     image: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -35,7 +36,7 @@ pub(crate) struct DiskCopy {
 }
 
 impl World {
-    /// Whether the group can do without this machine's disk.
+    /// Whether the group can safely lose this machine's disk.
     pub(crate) fn may_lose(&mut self, replica: usize) -> bool {
         let Some(leader) = self.leader() else { return false };
         let Some(member) = &self.hosts[leader].member else { return false };
@@ -51,7 +52,7 @@ impl World {
         settled && all_there && enough && group.contains(host.id) && !host.is_gone
     }
 
-    /// The disk is gone. An empty one takes its place, and joins as somebody new.
+    /// Replaces the replica's disk with an empty one. The machine rejoins as a new replica.
     pub(crate) fn wipe(&mut self, replica: usize, down: Us) {
         if self.may_lose(replica) {
             self.saw(Seen::Wiped);
@@ -62,7 +63,7 @@ impl World {
         }
     }
 
-    /// The operator takes the member out; its machine comes back as somebody new.
+    /// Forcibly removes the replica, as an operator would. Its machine rejoins as a new replica.
     pub(crate) fn remove(&mut self, replica: usize) {
         if self.may_lose(replica) {
             self.saw(Seen::Removed);
@@ -73,7 +74,7 @@ impl World {
         }
     }
 
-    /// A new machine takes the place of this one.
+    /// Adds a new machine, and marks this replica for removal once the replacement is ready.
     pub(crate) fn replace(&mut self, replica: usize) {
         if self.may_lose(replica) && self.grow() {
             self.saw(Seen::Replaced);
@@ -82,7 +83,8 @@ impl World {
         }
     }
 
-    /// A new machine joins; whether there is room for it.
+    /// Adds a new replica machine. Returns false if the cluster already has `MACHINES_MAX`
+    /// machines.
     pub(crate) fn grow(&mut self) -> bool {
         let machines = self.hosts.iter().filter(|host| !host.is_gone).count();
         if machines >= MACHINES_MAX {
@@ -98,7 +100,7 @@ impl World {
         true
     }
 
-    /// Copies the disk, which goes back to that `after` a while.
+    /// Copies the replica's disk, and schedules a rollback to the copy once `after` has elapsed.
     pub(crate) fn copy_disk(
         &mut self,
         replica: usize,
@@ -121,8 +123,11 @@ impl World {
         }
     }
 
-    /// The disk goes back. Where nothing tells that it did, and others are away who alone have
-    /// what it lost, nobody could know: so there all others have everything.
+    /// Rolls a disk back to an earlier copy.
+    ///
+    /// A rollback that leaves no trace in the file system is undetectable while the only replicas
+    /// with the lost entries are down. That kind is therefore injected only when all other replicas
+    /// have every entry.
     pub(crate) fn put_back(&mut self, copy: DiskCopy) {
         let Some(replica) = self.hosts.iter().position(|host| host.id == copy.id) else { return };
         let last = self.audit.last;
@@ -153,7 +158,8 @@ impl World {
         }
     }
 
-    /// A disk that was put back lacks nothing any more.
+    /// Clears the rollback marker once the replica has recovered all entries that the rollback may
+    /// have lost.
     pub(crate) fn look_after_copy(&mut self, replica: usize) {
         let host = &mut self.hosts[replica];
         let (Some(lacks), Some(member)) = (host.lacks, &mut host.member) else { return };
@@ -163,7 +169,8 @@ impl World {
         }
     }
 
-    /// It has stopped for good: its machine comes back as somebody new.
+    /// Replaces the disk of a replica that detected a rollback and refuses to start. The machine
+    /// rejoins as a new replica.
     pub(crate) fn give_up(&mut self, replica: usize) {
         self.saw(Seen::PutBackFound);
         let old = self.hosts[replica].id;
@@ -172,14 +179,14 @@ impl World {
         self.restart(replica);
     }
 
-    /// A bit of the log or of a snapshot rots while the process is down.
+    /// Flips a random bit in the replica's log or snapshot, then restarts the process.
     pub(crate) fn flip_bit(&mut self, replica: usize, snapshot: bool) {
         if self.hosts[replica].member.is_none() || !self.may_lose(replica) {
             return;
         }
         let host = &mut self.hosts[replica];
         let Some(member) = &mut host.member else { return };
-        // Else the last frame could pass for one that was never finished.
+        // Seal the log first. Otherwise a corrupted last frame would look like an incomplete write.
         if host.fs.is_off() || host.busy_until > self.now || member.seal().is_err() {
             return;
         }
@@ -196,7 +203,7 @@ impl World {
         let path = &paths[self.dice.below(paths.len() as u64) as usize];
         let (dice, mut flipped) = (&mut self.dice, false);
         host.fs.damage(path, |bytes| {
-            // Only where something was written: nothing is lost with zeros.
+            // Corrupt only non-zero bytes, because zeros may be unused space.
             let mut written: Vec<&mut u8> = bytes.iter_mut().filter(|byte| **byte != 0).collect();
             if !written.is_empty() {
                 let at = dice.below(written.len() as u64) as usize;
@@ -216,7 +223,8 @@ impl World {
         self.crash(replica, S);
     }
 
-    /// A replica with a flipped bit started after all, or refused to.
+    /// Checks the restart after a bit flip. A replica that refused to start gets a new disk. A
+    /// replica that started must still have all entries up to `last`.
     pub(crate) fn flip_met(&mut self, replica: usize, last: u64) {
         let Some(member) = &mut self.hosts[replica].member else {
             self.saw(Seen::RotFound);
@@ -249,7 +257,7 @@ impl World {
         self.ask(Peer::Client(0), Purpose::Operate, proposal, Us::MAX);
     }
 
-    /// An empty directory asks to be somebody.
+    /// Requests admission to the cluster for a replica with an empty data directory.
     pub(crate) fn ask_admission(&mut self, replica: usize) {
         let host = &self.hosts[replica];
         if host.calls.is_empty() {
@@ -258,7 +266,8 @@ impl World {
         }
     }
 
-    /// A member says where it is, and hears whether it is one still.
+    /// Announces the replica to the leader. The response shows whether the replica is still a
+    /// member.
     pub(crate) fn announce(&mut self, replica: usize) {
         let host = &self.hosts[replica];
         let announcement = Member::announcement(host.id, host.storage_id.clone(), host.knows);
@@ -288,7 +297,8 @@ impl World {
         }
     }
 
-    /// What operators do: they take out who is to leave, and stop who has left.
+    /// Performs the operator's duties: removes replaced replicas, and stops the processes of
+    /// removed replicas.
     pub(crate) fn look_after_machines(&mut self) {
         let Some(leader) = self.leader() else { return };
         let Some(member) = self.hosts[leader].member.as_ref().filter(|it| it.leads().is_some())

@@ -1,3 +1,3 @@
-//! Bugs on purpose, which the simulator must find. See [`steading_core::mutation`].
+//! Deliberate bugs that the simulator must detect. See [`steading_core::mutation`].
 
 pub use steading_core::mutation::{Mutation, with};

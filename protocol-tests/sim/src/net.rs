@@ -1,4 +1,4 @@
-//! The network: who can reach whom, how long it takes, and what gets lost on the way.
+//! The simulated network: partitions, latency, packet loss and duplication.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use steading_coordinator::replica::sim_fs::Dice;
 
 use super::queue::{MS, Us};
 
-/// Somebody on the network.
+/// A node on the simulated network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Peer {
     Replica(usize),
@@ -14,22 +14,22 @@ pub(crate) enum Peer {
     Client(usize),
 }
 
-/// How the network treats a packet.
+/// Packet loss, duplication and latency settings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Weather {
-    /// Of ten thousand.
+    /// Packets dropped, per 10,000.
     pub(crate) lost: u64,
-    /// Of ten thousand.
+    /// Packets duplicated, per 10,000.
     pub(crate) doubled: u64,
-    /// Of ten thousand: takes up to `slow_us`.
+    /// Packets delayed by up to `slow_us`, per 10,000.
     pub(crate) slow: u64,
     pub(crate) slow_us: Us,
-    /// What a packet takes otherwise, at most.
+    /// Maximum random latency of packets that are not delayed.
     pub(crate) usual_us: Us,
 }
 
 impl Weather {
-    /// How long the next packet takes.
+    /// Picks a random latency for the next packet.
     pub(crate) const fn delay(&self, dice: &mut Dice) -> Us {
         if dice.chance(self.slow, 10_000) {
             return 1 + dice.below(self.slow_us);
@@ -38,12 +38,12 @@ impl Weather {
     }
 }
 
-/// Cuts, and the weather.
+/// The network's current partitions and conditions.
 #[derive(Debug)]
 pub(crate) struct Net {
     pub(crate) weather: Weather,
     pub(crate) fair: Weather,
-    /// Directed cuts, each as often as it was made and not healed.
+    /// One-way partitions, each with the number of active faults that impose it.
     cuts: BTreeMap<(Peer, Peer), u32>,
 }
 
@@ -69,7 +69,7 @@ impl Net {
         }
     }
 
-    /// Every cut is healed and the sky is blue.
+    /// Heals all partitions and turns off packet loss, duplication and long delays.
     pub(crate) fn calm(&mut self) {
         self.cuts.clear();
         self.weather = Weather { lost: 0, doubled: 0, slow: 0, slow_us: MS, usual_us: MS };

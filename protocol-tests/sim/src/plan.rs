@@ -1,5 +1,7 @@
-//! The world that a seed stands for: its size, its weather, and its faults in advance,
-//! so that a schedule can be printed, and cut down, apart from everything else.
+//! Derives a simulation's cluster size, network conditions and fault schedule from its seed.
+//!
+//! Faults are scheduled in advance, so that the schedule can be printed and shrunk independently of
+//! the rest of the simulation.
 
 use steading_coordinator::replica::Cadence;
 use steading_coordinator::replica::sim_fs::Dice;
@@ -8,52 +10,52 @@ use steading_core::{FEATURE_LEVEL, LEVEL_SECOND};
 use super::net::{Peer, Weather};
 use super::queue::{MS, S, Us};
 
-/// How a world is run.
+/// Settings for one simulation.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub seed: u64,
-    /// Events after which faults and new work stop.
+    /// Number of events after which fault injection and new submissions stop.
     pub steps: u64,
-    /// Faults of the seed's schedule that are left out, by their place in it.
+    /// Indexes of scheduled faults to skip.
     pub without: Vec<usize>,
-    /// Keep the last lines of the story.
+    /// Whether to keep the last lines of the trace for the failure report.
     pub tell: bool,
-    /// How many replicas; the seed decides where this is `None`.
+    /// Number of replicas. If `None`, the number is derived from the seed.
     pub replicas: Option<usize>,
-    /// Nothing else goes wrong.
+    /// Concentrates the simulation on one scenario.
     pub focus: Option<Focus>,
 }
 
-/// What a world is about, so that what is rare among all other faults happens in it.
+/// A scenario to concentrate on, because it occurs too rarely in a random mix of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Focus {
-    /// Leaders that stand still for a while, and agents that can reach nobody else.
+    /// Leaders are paused while some agents can reach no other replica.
     PausedLeaders,
-    /// Agents that are cut off, or stopped, and come back late.
+    /// Agents are partitioned or paused for long enough that their leases may expire.
     LateAgents,
-    /// Disks that go back to an earlier state while others are away.
+    /// Disks are rolled back to an earlier state while other replicas are unavailable.
     OldDisks,
-    /// Replicas of the version before projects and of this one, among all faults.
+    /// A rolling upgrade from the version that predates projects, with the usual mix of faults.
     Upgrade,
-    /// Votes on requests to deploy, among all faults.
+    /// Voting on deployment requests, with the usual mix of faults.
     Promotion,
-    /// Called workflows that hold a concurrency group, among all faults.
+    /// Reusable workflow calls that hold a concurrency group, with the usual mix of faults.
     Calls,
 }
 
 impl Options {
-    /// The seed's own world.
+    /// Creates options in which the seed determines everything except the number of steps.
     pub const fn new(seed: u64, steps: u64) -> Self {
         Self { seed, steps, without: Vec::new(), tell: false, replicas: None, focus: None }
     }
 
-    /// The feature level that the founders' version knows.
+    /// The highest feature level that the founding replicas support.
     pub(crate) fn first_level(&self) -> u32 {
         if self.focus == Some(Focus::Upgrade) { LEVEL_SECOND } else { FEATURE_LEVEL }
     }
 }
 
-/// What a seed decides.
+/// The simulation parameters and fault schedule derived from a seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) replicas: usize,
@@ -62,26 +64,28 @@ pub(crate) struct Plan {
     pub(crate) tick_us: Us,
     pub(crate) weather: Weather,
     pub(crate) cadence: Cadence,
-    /// What an fdatasync takes.
+    /// Latency of an fdatasync.
     pub(crate) disk_us: Us,
-    /// Longest job, and the least that each takes.
+    /// Upper bound of the random time that each job takes in addition to `job_us_min`.
     pub(crate) job_us_max: Us,
     pub(crate) job_us_min: Us,
-    /// Open runs beyond which nobody submits more: the state must stay small.
+    /// Clients stop submitting when this many runs are unfinished, which keeps the state small.
     pub(crate) open_runs_max: usize,
     pub(crate) faults: Vec<(Us, Fault)>,
 }
 
-/// Something that goes wrong. Durations are in microseconds. `replica` is no place of a
-/// machine but stands for one of those that are there when it happens: see [`Fault::at`].
+/// A fault to inject. Durations are in microseconds.
+///
+/// In the schedule, `replica` is a random number and not a host index. [`Fault::resolve_hosts`]
+/// maps it to one of the machines that exist when the fault is injected.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
-    /// kill -9: the page cache stays.
+    /// Kills the process with SIGKILL. The page cache survives.
     Kill {
         replica: usize,
         down: Us,
     },
-    /// The power goes, in the middle of the write or sync after `operations` more.
+    /// Cuts the power during a write or sync, after `operations` more disk operations.
     PowerCut {
         replica: usize,
         operations: u64,
@@ -91,7 +95,7 @@ pub(crate) enum Fault {
         power: bool,
         down: Us,
     },
-    /// SIGSTOP: time goes on, the process does not.
+    /// Pauses the process, as SIGSTOP does, while time continues to pass.
     Pause {
         replica: usize,
         lasts: Us,
@@ -102,34 +106,34 @@ pub(crate) enum Fault {
     KillLeader {
         down: Us,
     },
-    /// The leader hands over.
+    /// Transfers the leadership to replica `to`.
     Transfer {
         to: usize,
     },
-    /// Nothing passes between the two, one way or both ways.
+    /// Drops all traffic from `a` to `b`, and in the other direction too if `both` is set.
     Cut {
         a: Peer,
         b: Peer,
         both: bool,
         lasts: Us,
     },
-    /// The leader stands still, and the agent can reach no other replica, also for a while
-    /// after it goes on: what it answers late is all that the agent hears.
+    /// Pauses the leader and partitions the agent from all other replicas. The partition outlasts
+    /// the pause, so the agent receives only the old leader's late responses.
     Strand {
         agent: usize,
         lasts: Us,
     },
-    /// Nothing passes between the agent and any replica.
+    /// Partitions the agent from all replicas.
     AgentAlone {
         agent: usize,
         lasts: Us,
     },
-    /// Nothing passes between the replica and the other replicas.
+    /// Partitions the replica from the other replicas.
     Isolate {
         replica: usize,
         lasts: Us,
     },
-    /// The leader is cut off from the other replicas, not from agents and clients.
+    /// Partitions the leader from the other replicas. Agents and clients can still reach it.
     IsolateLeader {
         lasts: Us,
     },
@@ -146,7 +150,7 @@ pub(crate) enum Fault {
         sync_us: Us,
         lasts: Us,
     },
-    /// A write, or a sync, fails once.
+    /// Makes one write or sync fail.
     FailDisk {
         replica: usize,
         write: bool,
@@ -157,25 +161,26 @@ pub(crate) enum Fault {
         room: u64,
         lasts: Us,
     },
-    /// There is little room left, on its disk or on all, and who has little had better not
-    /// lead. For ever, where it lasts for none.
+    /// Reports low disk space on one replica, or on all replicas, which discourages them from
+    /// leading. The fault is permanent if `lasts` is `None`.
     LowDisk {
         replica: usize,
         all: bool,
         lasts: Option<Us>,
     },
-    /// The replica is killed, and its image is empty when it comes back.
+    /// Kills the replica and erases its checkpoint of the state.
     LoseImage {
         replica: usize,
     },
-    /// The disk is gone.
+    /// Replaces the replica's disk with an empty one.
     Wipe {
         replica: usize,
         down: Us,
     },
-    /// The disk goes back to the state that it has now, `after` a while. `whole`: the file
-    /// system cannot tell. `swap`: of the others one is away until then, and the leader
-    /// from then on.
+    /// Copies the disk now, and rolls the disk back to the copy once `after` has elapsed.
+    ///
+    /// With `whole`, the rollback leaves no trace in the file system. With `swap`, another follower
+    /// is down until the rollback, and the leader goes down at the rollback.
     PutBack {
         replica: usize,
         after: Us,
@@ -183,26 +188,26 @@ pub(crate) enum Fault {
         whole: bool,
         swap: bool,
     },
-    /// A bit rots in what was synced.
+    /// Flips a bit in data that was already synced to disk.
     FlipBit {
         replica: usize,
         snapshot: bool,
     },
-    /// The member is taken out, and comes back as another.
+    /// Removes the replica from the cluster. Its machine rejoins as a new replica.
     Remove {
         replica: usize,
     },
-    /// Another machine takes its place.
+    /// Replaces the replica with a new machine.
     Replace {
         replica: usize,
     },
-    /// Another machine joins.
+    /// Adds a new replica machine to the cluster.
     Grow,
     AgentKill {
         agent: usize,
         down: Us,
     },
-    /// Agent and jobs are gone at once, without a word.
+    /// The agent and all of its jobs disappear without notice.
     MachineLost {
         agent: usize,
         down: Us,
@@ -218,25 +223,26 @@ pub(crate) enum Fault {
     },
 }
 
-/// Replicas of faults are counted up to here: divisible by every count of machines that a
-/// group may have, so that each of them is hit as often as any other.
+/// Range of the random numbers that select a fault's replica. Divisible by every possible cluster
+/// size, so that all replicas are equally likely.
 const PICKS: u64 = 60;
 
-/// Kinds of faults; each seed has some of them only, so that each also meets the others alone.
+/// Number of fault kinds. Each seed enables a random subset, so that faults are also tested in
+/// small combinations.
 const KINDS: u64 = 30;
 
-/// Of [`Fault::Strand`].
+/// The kind number of [`Fault::Strand`].
 const STRANDED: u64 = 22;
 
-/// Of [`Fault::PutBack`], and what goes well with it.
+/// The kind numbers of [`Fault::PutBack`] and of the faults that make a rollback dangerous.
 const OLD_DISKS: [u64; 5] = [29, 29, 0, 7, 11];
 
-/// Of [`Fault::AgentPause`] and [`Fault::AgentAlone`].
+/// The kind numbers of [`Fault::AgentPause`] and [`Fault::AgentAlone`].
 const LATE_AGENTS: [u64; 2] = [19, 20];
 
 impl Fault {
-    /// The fault with the places of those that it befalls. `there`: of the machines that are
-    /// not gone, in order. `None` where it needs a machine that is not there.
+    /// Resolves the fault's replica numbers to host indexes. `there` lists the hosts that still
+    /// exist, in order. Returns `None` if there are too few hosts for the fault.
     pub(crate) fn at(mut self, there: &[usize]) -> Option<Self> {
         let place = |pick: usize| there.get(pick % there.len().max(1)).copied();
         match &mut self {

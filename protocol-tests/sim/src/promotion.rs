@@ -1,8 +1,11 @@
-//! An environment with approvers, and people who try what they can: one of the approvers gets the submitter's
-//! name, a manager lowers the rules, rights go and come, and all vote on whatever is open. Their words arrive
-//! late, twice, and in any order.
+//! Simulates attempts to bypass the approval rules of a deployment environment.
 //!
-//! [`Notary`] keeps its own list of who said what and who may, and counts again whenever a job begins or rules change.
+//! One approver acquires the submitter's identity, a manager lowers the required approvals,
+//! permissions are granted and revoked, and everyone votes on every open request. These requests
+//! arrive late, duplicated and out of order.
+//!
+//! [`ApprovalAudit`] tracks votes and permissions independently, and recounts the votes whenever a
+//! deployment job starts or the rules change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,11 +25,13 @@ use super::world::{Event, World};
 
 const PLACE: &str = "production";
 
-/// Each is a person with a certificate of that name. The first may become the submitter, `u`.
+/// Names of the approvers and of their certificates. The first approver may also acquire the
+/// identity of the submitter, `u`.
 const APPROVERS: [&str; 4] = ["a", "b", "c", "d"];
 
 impl World {
-    /// What people do next. Whether it was something.
+    /// Sends random requests for the promotion scenario. Returns false if the simulation has a
+    /// different focus.
     pub(crate) fn promote(&mut self) -> bool {
         if self.options.focus != Some(Focus::Promotion) {
             return false;
@@ -43,7 +48,7 @@ impl World {
         true
     }
 
-    /// Once faults have stopped nobody votes any more, and what asks is cancelled.
+    /// Cancels the remaining runs after faults have stopped, because nobody votes any more.
     pub(crate) fn give_up_requests(&mut self, client: usize) {
         if self.options.focus != Some(Focus::Promotion) || client > 0 {
             return;
@@ -114,7 +119,7 @@ impl World {
     }
 }
 
-/// What has to be done before there is an environment.
+/// Returns the setup proposals that are still needed to create the environment.
 fn lacking(state: &State) -> Vec<Proposal> {
     let Some(project) = state.project(&dag::project()) else {
         return vec![Proposal::OpenProject { name: dag::project() }];
@@ -160,15 +165,15 @@ fn policy(approvals: u32) -> Policy {
     Policy { approvals, approvers: APPROVERS.map(str::to_owned).into(), ..Policy::default() }
 }
 
-/// What was accepted, as far as it bears on votes.
+/// An independent record of accepted votes and permissions, used to check approvals.
 #[derive(Debug, Default)]
 pub(crate) struct Notary {
-    /// Request and approver.
+    /// Current approvals, as pairs of request number and approver.
     votes: BTreeSet<(u64, String)>,
     may_read: BTreeSet<String>,
-    /// `a` is the submitter, or was.
+    /// Whether approver `a` has ever had the submitter's identity.
     is_submitter: bool,
-    /// By request: the revision of the rules under which it was opened.
+    /// For each request, the revision of the environment's rules when the request was opened.
     opened: BTreeMap<u64, u64>,
 }
 

@@ -1,23 +1,23 @@
-//! Virtual time: what happens when. Of things at the same instant the one that was
-//! entered first happens first.
+//! The event queue that drives virtual time. Events scheduled for the same instant run in insertion
+//! order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Microseconds of virtual time since the world began.
+/// Virtual time since the start of the simulation, or a duration, in microseconds.
 pub(crate) type Us = u64;
 
-/// Microseconds of a millisecond.
+/// One millisecond, in microseconds.
 pub(crate) const MS: Us = 1_000;
 
-/// Microseconds of a second.
+/// One second, in microseconds.
 pub(crate) const S: Us = 1_000_000;
 
-/// Events in the order of their time.
+/// A priority queue of events, ordered by time.
 #[derive(Debug)]
 pub(crate) struct Queue<E> {
     heap: BinaryHeap<Reverse<(Us, u64, u32)>>,
-    /// Events are large, the heap moves small things.
+    /// Events are large, so they are stored here and the heap holds only their indexes.
     slots: Vec<Option<E>>,
     free: Vec<u32>,
     entered: u64,

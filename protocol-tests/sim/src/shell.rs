@@ -1,6 +1,8 @@
-//! The shell around a simulated replica: what the coordinator's services, dispatcher,
-//! planner, sessions and expiry do, without a runtime. Pure: what should be sent comes
-//! out as [`Out`], what should be proposed lies in `wave` and `reads`.
+//! A synchronous model of the coordinator code around a Raft replica: the gRPC services,
+//! dispatcher, planner, agent sessions and lease expiry.
+//!
+//! The model does no I/O. It emits messages as [`Out`] values, and queues proposals in `proposals`
+//! and read barriers in `reads`.
 
 mod work;
 
@@ -16,16 +18,16 @@ use steading_model::{AgentId, FailureClass, Incarnation, RunId};
 use super::net::Peer;
 use super::queue::{S, Us};
 
-/// How long an agent that declined gets no offer.
+/// How long an agent gets no offers after declining one.
 const REST: Us = S;
 
-/// Most plans under way at once.
+/// Maximum number of runs being planned concurrently.
 const PLANS_MAX: usize = 2;
 
-/// Finished runs that are kept; a simulation's state must stay small.
+/// Number of finished runs to retain. Kept low so that the simulated state stays small.
 const FINISHED_KEPT: usize = 8;
 
-/// What an agent says on its session.
+/// A session message from an agent to the coordinator.
 #[derive(Clone, Debug)]
 pub(crate) enum Say {
     Hello { agent: AgentId, incarnation: Incarnation, running: Vec<Lease> },
@@ -35,7 +37,7 @@ pub(crate) enum Say {
     Drain,
 }
 
-/// What it hears.
+/// A session message from the coordinator to an agent.
 #[derive(Clone, Debug)]
 pub(crate) enum Hear {
     Welcome { leases: Vec<Lease>, cancelling: Vec<Lease> },
@@ -50,11 +52,11 @@ pub(crate) enum Hear {
 pub(crate) enum End {
     Broken,
     NotLeader,
-    /// The incarnation is not the agent's current one.
+    /// The session belongs to an outdated incarnation of the agent.
     Stale,
 }
 
-/// What a caller is told.
+/// The response to a unary call.
 #[derive(Clone, Debug)]
 pub(crate) enum Told {
     Done(Vec<Effect>),
@@ -63,7 +65,7 @@ pub(crate) enum Told {
     Unknown,
 }
 
-/// What the shell wants sent.
+/// An outgoing message or connection close, for the host to deliver.
 #[derive(Debug)]
 pub(crate) enum Out {
     Hear { conn: u64, hear: Hear },
@@ -71,7 +73,7 @@ pub(crate) enum Out {
     Told { to: Peer, call: u64, told: Told },
 }
 
-/// What the shell sees: the published state, and its own clock.
+/// The replica's applied state and the current time on the host's monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct View<'a> {
     pub(crate) state: &'a State,
@@ -79,7 +81,7 @@ pub(crate) struct View<'a> {
 }
 
 impl View<'_> {
-    /// The same clock, as the account of leases wants it.
+    /// The current time as a `Duration`, for lease tracking.
     const fn time(self) -> Duration {
         Duration::from_micros(self.now)
     }
@@ -93,19 +95,20 @@ struct Session {
     draining: bool,
     rests_until: Us,
     waiting: Vec<(u64, Vec<Lease>)>,
-    /// A barrier for renewals is under way.
+    /// Whether a read barrier for this session's renewals is in flight.
     asked: bool,
     known: BTreeSet<Lease>,
 }
 
 impl Session {
-    /// Unless the agent knows of it.
+    /// Offers `lease` to the agent, unless the agent already knows the lease.
     fn offer(&mut self, state: &State, lease: Lease, out: &mut Vec<Out>) {
         if !self.known.insert(lease) {
             return;
         }
         out.push(Out::Hear { conn: self.conn, hear: Hear::Offer(lease) });
-        // What was said of it before, the agent did not know what to do with.
+        // Repeat the cancellation, because the agent ignores cancellations of leases that it does
+        // not know yet.
         if state.is_cancelling(lease) {
             out.push(Out::Hear { conn: self.conn, hear: Hear::Cancel(lease) });
         }
@@ -136,16 +139,16 @@ enum Pending {
         asked: Vec<(u64, Vec<Lease>)>,
     },
     Decline(Lease),
-    /// Nobody waits for it.
+    /// A proposal whose result is ignored.
     Aside,
 }
 
-/// The memory of one process.
+/// The in-memory state of one coordinator process.
 #[derive(Debug, Default)]
 pub(crate) struct Shell {
     sessions: BTreeMap<AgentId, Session>,
     book: LeaseBook,
-    /// The term that has begun here.
+    /// The Raft term in which this replica has taken over as leader, if any.
     begun: Option<u64>,
     pending: BTreeMap<u64, Pending>,
     number: u64,
@@ -155,12 +158,12 @@ pub(crate) struct Shell {
     memory: steading_core::placement::Memory,
     assigning: bool,
     due: BTreeSet<RunId>,
-    /// Planned, and on their way: when they are there.
+    /// Plans in progress, each with the time at which its proposals become ready.
     plans: Vec<(Us, RunId, Vec<Proposal>)>,
     planning: BTreeSet<RunId>,
     expiring: bool,
     retire: bool,
-    /// Something that must not happen did.
+    /// Description of an invariant violation that the model detected.
     pub(crate) broken: Option<String>,
 }
 
@@ -177,12 +180,12 @@ impl Shell {
         self.reads.push(self.number);
     }
 
-    /// A unary call.
+    /// Handles a unary call by proposing its request.
     pub(crate) fn called(&mut self, from: Peer, call: u64, proposal: Proposal) {
         self.propose(proposal.clone(), Pending::Call { from, call, proposal: Box::new(proposal) });
     }
 
-    /// An agent said something on its session.
+    /// Handles a session message from an agent.
     pub(crate) fn heard(&mut self, view: View<'_>, conn: u64, say: Say, out: &mut Vec<Out>) {
         if let Say::Hello { agent, incarnation, running } = say {
             return self.hello(view, conn, agent, incarnation, running, out);
@@ -234,7 +237,8 @@ impl Shell {
         self.read(Pending::Welcome { conn, agent });
     }
 
-    /// One quorum round for everything that was asked before it began.
+    /// Starts one read barrier for all of the agent's waiting renewals, unless a barrier is already
+    /// in flight.
     fn ask(&mut self, agent: AgentId) {
         let Some(session) = self.sessions.get_mut(&agent) else { return };
         if session.waiting.is_empty() || session.asked || !session.welcomed {
@@ -246,12 +250,13 @@ impl Shell {
         self.read(Pending::Renew { conn, agent, asked });
     }
 
-    /// The connection is gone.
+    /// Removes the session of a closed connection.
     pub(crate) fn closed(&mut self, conn: u64) {
         self.sessions.retain(|_, session| session.conn != conn);
     }
 
-    /// This replica does not lead any more: its agents go to the one that does.
+    /// Closes established sessions after losing the leadership, so that the agents reconnect to the
+    /// new leader.
     pub(crate) fn stepped_down(&mut self, out: &mut Vec<Out>) {
         self.sessions.retain(|_, session| {
             if session.welcomed {
@@ -268,7 +273,7 @@ impl Shell {
         out.push(Out::Close { conn, end });
     }
 
-    /// A barrier passed or did not.
+    /// Handles the result of a read barrier.
     pub(crate) fn read_done(
         &mut self,
         view: View<'_>,
@@ -301,7 +306,8 @@ impl Shell {
         }
     }
 
-    /// The full sets.
+    /// Sends a newly connected agent the full lists of its leases and pending cancellations, and
+    /// offers any leases that it does not know.
     fn welcome(&mut self, view: View<'_>, agent: AgentId, conn: u64, out: &mut Vec<Out>) {
         let Some(session) = self.sessions.get_mut(&agent).filter(|it| it.conn == conn) else {
             return;
@@ -347,7 +353,8 @@ impl Shell {
         session.known.retain(|lease| view.state.leased_job(*lease).is_some());
     }
 
-    /// Begins a term, or ends it. `leads`: the term in which this replica leads.
+    /// Handles a change of leadership. `leads` is the term in which this replica leads, if any.
+    /// Returns true if a new term as leader began.
     pub(crate) fn stand(&mut self, view: View<'_>, leads: Option<u64>, out: &mut Vec<Out>) -> bool {
         if self.begun == leads {
             return false;
@@ -365,7 +372,8 @@ impl Shell {
         leads.is_some()
     }
 
-    /// Some effects were missed. Not leading, there is nothing to miss.
+    /// Recovers from dropped effects by deriving them from the state again. Does nothing on a
+    /// follower.
     pub(crate) fn resync(&mut self, view: View<'_>, out: &mut Vec<Out>) {
         if self.begun.is_some() {
             let leases = view.state.leased().filter_map(|job| job.lease()).collect();
@@ -422,7 +430,7 @@ impl Shell {
         }
     }
 
-    /// A proposal was answered.
+    /// Handles the result of a proposal.
     pub(crate) fn answered(
         &mut self,
         view: View<'_>,

@@ -1,5 +1,5 @@
-//! How often things happened, to see that a simulation is worth its time: a fault that
-//! never happened has shown nothing.
+//! Coverage counters for simulated events. Tests use them to check that each fault actually
+//! occurred, because a simulation proves nothing about a fault that never happened.
 
 use std::fmt;
 
@@ -7,12 +7,12 @@ use steading_coordinator::replica::sim_fs::Losses;
 
 macro_rules! seen {
     ($($name:ident = $text:literal,)*) => {
-        /// Something that is counted.
+        /// A kind of event that is counted for coverage.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Seen { $($name,)* }
 
         impl Seen {
-            /// Everything that is counted.
+            /// All event kinds.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             const fn text(self) -> &'static str {
@@ -23,7 +23,7 @@ macro_rules! seen {
 }
 
 seen! {
-    // What the farm did.
+    // Normal farm activity.
     Accepted = "proposals accepted",
     Refused = "proposals refused",
     Runs = "runs admitted",
@@ -43,7 +43,7 @@ seen! {
     JobsKilled = "jobs killed, their lease refused",
     Renewed = "renewals acknowledged",
     Led = "terms begun",
-    // What befell replicas.
+    // Replica faults, membership changes, upgrades and deployment approvals.
     Killed = "replicas killed",
     LeaderKilled = "leaders killed",
     AllKilled = "all replicas killed",
@@ -98,7 +98,7 @@ seen! {
     VotesWithoutRight = "votes refused, for the right was taken away",
     LoweringHeld = "lower rules that had to wait for approvers",
     VotesVoided = "requests with votes that a change of the rules ended",
-    // What befell the network.
+    // Network faults.
     Lost = "packets lost",
     Doubled = "packets doubled",
     Overtaken = "packets delayed, so that others overtook them",
@@ -110,7 +110,7 @@ seen! {
     Stranded = "agents that reach a stopped leader only",
     AgentAlone = "agents cut off",
     Storm = "storms",
-    // What befell agents.
+    // Agent faults.
     AgentKilled = "agents killed",
     MachineLost = "machines of agents lost",
     AgentPaused = "agents stopped for a while",
@@ -119,7 +119,7 @@ seen! {
     HandedBack = "leases handed back before that",
 }
 
-/// Counts of everything that is [`Seen`].
+/// A counter for each [`Seen`] event kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally([u64; Seen::ALL.len()]);
 
@@ -149,17 +149,17 @@ impl Tally {
         self.saw_many(Seen::DiskFull, losses.writes_refused);
     }
 
-    /// How often it happened.
+    /// Returns how often `what` occurred.
     pub const fn of(&self, what: Seen) -> u64 {
         self.0[what as usize]
     }
 
-    /// Adds another world's.
+    /// Adds the counts from another simulation.
     pub fn add(&mut self, other: &Self) {
         self.0.iter_mut().zip(other.0).for_each(|(count, more)| *count += more);
     }
 
-    /// What never happened.
+    /// Returns the event kinds that never occurred.
     pub fn missing(&self) -> Vec<Seen> {
         Seen::ALL.iter().copied().filter(|what| self.of(*what) == 0).collect()
     }

@@ -1,16 +1,17 @@
-//! What happened, as a hash for comparing two replays, and in words for people.
+//! Records a simulation's events as a hash, for comparing replays, and optionally as text, for
+//! debugging.
 
 use std::collections::VecDeque;
 
 use super::queue::Us;
 
-/// Lines that are remembered.
+/// Number of most recent trace lines to keep.
 const LINES_MAX: usize = 120;
 
-/// Longest line, bytes.
+/// Trace lines are truncated to this many bytes.
 const LINE_BYTES_MAX: usize = 220;
 
-/// The story of a world.
+/// The event trace of one simulation.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: u64,
@@ -18,17 +19,17 @@ pub(crate) struct Trace {
 }
 
 impl Trace {
-    /// `tell`: keep the last lines too.
+    /// Creates an empty trace. Text lines are kept only if `tell` is true.
     pub(crate) fn new(tell: bool) -> Self {
         Self { hash: 0xcbf2_9ce4_8422_2325, told: tell.then(VecDeque::new) }
     }
 
-    /// Takes a number into the hash.
+    /// Mixes `number` into the hash.
     pub(crate) const fn note(&mut self, number: u64) {
         self.hash = (self.hash.rotate_left(5) ^ number).wrapping_mul(0x0100_0000_01b3);
     }
 
-    /// Tells a line, if anybody listens.
+    /// Appends a text line to the trace. `line` is not called if text tracing is off.
     pub(crate) fn tell(&mut self, now: Us, line: impl FnOnce() -> String) {
         if let Some(told) = &mut self.told {
             if told.len() == LINES_MAX {

@@ -1,10 +1,11 @@
-//! A farm from before projects, whose operator upgrades it one replica at a time, takes some of
-//! that back, and is in a hurry to commit; and its users, who submit strangers' runs as soon as they
-//! can.
+//! Simulates a rolling upgrade from the version that predates projects.
 //!
-//! A program of the version before would read a foreign run as an ordinary one, and hand it what those
-//! get. Here both versions are one program, so what is checked is that such a replica never has a state
-//! with one.
+//! The operator upgrades one replica at a time, rolls some replicas back, and tries to raise the
+//! feature level too early. Users submit untrusted runs as soon as the farm accepts them.
+//!
+//! The old version would treat an untrusted run as a regular run and grant it the same access. The
+//! simulator runs the same code for both versions, so it checks that the state of an old replica
+//! never contains a run with a trust level.
 
 use steading_core::{
     Effect, LEVEL_SECOND, LEVEL_THIRD, NewRun, NewValue, PROJECT_DEFAULT, Proposal, State, Tenancy,
@@ -20,7 +21,7 @@ use super::tally::{Seen, Tally};
 use super::world::World;
 
 impl World {
-    /// What the operator does next.
+    /// Performs the operator's next step in the upgrade scenario.
     pub(crate) fn upgrade(&mut self) {
         if self.options.focus != Some(Focus::Upgrade) {
             return;
@@ -43,8 +44,8 @@ impl World {
         }
     }
 
-    /// The replica cannot go on, for the group has a level that it does not know. That may be only
-    /// where it had said that it does, or was asked to leave.
+    /// Upgrades a replica that stopped because it does not support the cluster's feature level.
+    /// This is a violation unless the replica was downgraded or removed.
     pub(crate) fn is_too_old(&mut self, replica: usize) {
         let host = &self.hosts[replica];
         let has_left = self.audit.state.replica(host.id).is_none_or(|row| row.removed);
@@ -53,7 +54,8 @@ impl World {
         self.start_new_version(replica);
     }
 
-    /// Whose a new run is, once the farm can say that.
+    /// Assigns a new run to the project with a random trust level, once the upgrade scenario has
+    /// created the project.
     pub(crate) fn owned(&mut self, run: NewRun) -> NewRun {
         let project = self.audit.state.project(&dag::project()).map(|project| project.id);
         let Some(project) = project.filter(|_| self.options.focus == Some(Focus::Upgrade)) else {
@@ -88,7 +90,8 @@ impl World {
     }
 }
 
-/// A replica whose version `knows` that level has this state, and as a leader these effects.
+/// Checks the trust invariants on one replica's state and effects. `knows` is the highest feature
+/// level that the replica supports.
 pub(crate) fn check(
     (state, knows): (&State, u32),
     effects: &[Effect],

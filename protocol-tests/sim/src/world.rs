@@ -1,4 +1,5 @@
-//! The world: its clock, who is in it, and what happens next.
+//! The simulation's top-level state and event loop: the virtual clock, all nodes and the pending
+//! events.
 
 mod conns;
 
@@ -23,19 +24,19 @@ use super::tally::Seen;
 use super::trace::Trace;
 use super::{Report, Violation};
 
-/// Faults are planned for so long at most.
+/// Virtual time after which no more faults are injected.
 const HORIZON: Us = 600 * S;
 
-/// How often everything is checked, steps.
+/// Number of steps between full invariant checks.
 const CHECK_PERIOD: u64 = 1_000;
 
-/// Once faults have stopped, everything ends within this time, …
+/// Virtual time within which all work must finish after faults stop.
 const CALM_MAX: Us = 600 * S;
 
-/// … and within so many steps.
+/// Number of steps within which all work must finish after faults stop.
 const CALM_STEPS_MAX: u64 = 400_000;
 
-/// Something that will happen.
+/// An event scheduled in virtual time.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "events lie in slots, and small things are moved")]
 pub(crate) enum Event {
@@ -51,7 +52,7 @@ pub(crate) enum Event {
         replica: usize,
         life: u32,
     },
-    /// A snapshot arrived, as its sender can tell.
+    /// Notifies the sender that a snapshot transfer has finished.
     SnapshotSent {
         replica: usize,
         life: u32,
@@ -87,7 +88,7 @@ pub(crate) enum Event {
     },
 }
 
-/// Of an agent's own.
+/// A timer or process event on one agent.
 #[derive(Debug)]
 pub(crate) enum AgentEvent {
     Start,
@@ -96,9 +97,9 @@ pub(crate) enum AgentEvent {
     Renew {
         conn: u64,
     },
-    /// The supervisor looks at a lease's deadline.
+    /// The supervisor checks a lease's deadline.
     Supervise(Lease),
-    /// A job's processes have ended.
+    /// A job's processes have exited.
     JobEnd {
         lease: Lease,
         turn: u32,
@@ -107,13 +108,13 @@ pub(crate) enum AgentEvent {
     Gone {
         lease: Lease,
     },
-    /// It will be taken away soon: what runs is stopped.
+    /// The preemption deadline is close, so the agent stops its running jobs.
     Stop,
-    /// The machine is taken away.
+    /// The preempted machine is shut down.
     Taken,
 }
 
-/// What ends a fault.
+/// A scheduled follow-up to a fault, which usually ends the fault.
 #[derive(Debug)]
 pub(crate) enum Heal {
     Cuts(Vec<(Peer, Peer)>),
@@ -121,7 +122,8 @@ pub(crate) enum Heal {
     Disk(usize),
     Room(Vec<usize>),
     PutBack(Box<DiskCopy>),
-    /// `life`: of the process when it was planned.
+    /// Completes a power cut that no disk operation has triggered. `life` is the process generation
+    /// when the fault was injected.
     PowerOff {
         replica: usize,
         life: u32,
@@ -129,7 +131,7 @@ pub(crate) enum Heal {
     },
 }
 
-/// A message on its own.
+/// A connectionless message, which may be lost or reordered.
 #[derive(Debug)]
 pub(crate) enum Packet {
     Letter(Letter),
@@ -137,24 +139,24 @@ pub(crate) enum Packet {
     Told { call: u64, told: Told, hint: Option<usize> },
 }
 
-/// A message on a connection.
+/// A message on an agent's session connection.
 #[derive(Debug)]
 pub(crate) enum Flow {
     Say(Say),
     Hear(Hear),
-    /// The other side is done with it, and says why.
+    /// The coordinator closes the session, with a reason and an optional leader hint.
     End(End, Option<usize>),
 }
 
-/// A session's connection: in order, or broken.
+/// An agent's session connection. Like TCP, it delivers messages in order until it breaks.
 #[derive(Debug)]
 pub(crate) struct Conn {
     pub(crate) agent: usize,
     pub(crate) replica: usize,
     replica_life: u32,
-    /// When the last packet of each direction arrives.
+    /// Arrival time of the last message sent in each direction.
     arrives: [Us; 2],
-    /// What waits for a cut to heal.
+    /// Messages held back by a partition, for each direction.
     held: [VecDeque<Flow>; 2],
 }
 
@@ -170,15 +172,17 @@ pub(crate) struct World {
     pub(crate) agents: Vec<Agent>,
     pub(crate) clients: Vec<Client>,
     pub(crate) conns: BTreeMap<u64, Conn>,
-    /// Members that are to leave the group, or have left it.
+    /// IDs of replicas that have left the Raft group or are about to be removed.
     pub(crate) dead: BTreeSet<u64>,
-    /// The last number of a connection, call or directory.
+    /// The last ID allocated for a connection, call, request or data directory.
     pub(crate) number: u64,
     pub(crate) audit: Audit,
     pub(crate) trace: Trace,
-    /// Which agents run a job now: processes that are there and not frozen.
+    /// For each job, the agents and leases under which it is currently running. Frozen jobs are
+    /// excluded.
     running: BTreeMap<JobId, BTreeSet<(usize, Lease)>>,
-    /// Faults happen, and work comes in.
+    /// True during the first phase of the simulation, in which faults are injected and new runs are
+    /// submitted.
     pub(crate) stormy: bool,
     pub(crate) happened: Vec<usize>,
     broken: Option<String>,
@@ -302,7 +306,7 @@ impl World {
         self.now = at;
         self.steps += 1;
         self.trace.note(at);
-        // Raft says by a panic that its promises are broken.
+        // The Raft library reports violated invariants by panicking.
         let happened = catch_unwind(AssertUnwindSafe(|| self.happen(event)));
         if let Err(panic) = happened {
             let text = panic.downcast_ref::<String>().cloned();
@@ -351,7 +355,7 @@ impl World {
         }
     }
 
-    /// Sends a packet, which may get lost, doubled and overtaken.
+    /// Sends a packet over the simulated network, which may drop, duplicate or reorder it.
     pub(crate) fn send(&mut self, from: Peer, to: Peer, packet: Packet, delay: Us) {
         let weather = self.net.weather;
         if self.net.is_cut(from, to) {
@@ -397,7 +401,8 @@ impl World {
         }
     }
 
-    /// A job's processes go, on this agent.
+    /// Records that a job started or thawed on `agent`. Reports a violation if the job is already
+    /// running elsewhere.
     pub(crate) fn runs(&mut self, agent: usize, lease: Lease) {
         let running = self.running.entry(lease.work.job).or_default();
         running.insert((agent, lease));
@@ -407,7 +412,7 @@ impl World {
         }
     }
 
-    /// They are frozen, or gone.
+    /// Records that a job's processes on `agent` were frozen or have exited.
     pub(crate) fn rests(&mut self, agent: usize, lease: Lease) {
         if let Some(running) = self.running.get_mut(&lease.work.job) {
             running.remove(&(agent, lease));
@@ -435,7 +440,7 @@ impl World {
         }
     }
 
-    /// Faults stop, work stops coming in, whoever is down comes back.
+    /// Starts the recovery phase, in which no new faults or runs occur and all nodes come back.
     fn calm(&mut self) {
         self.stormy = false;
         self.net.calm();
@@ -444,7 +449,7 @@ impl World {
         self.calm_faults();
     }
 
-    /// Whether everything has come to its end.
+    /// Whether all work has finished and all replicas have caught up.
     fn is_quiet(&self) -> bool {
         let applied = |host: &Host| {
             let there = |member: &Member| {

@@ -1,5 +1,5 @@
-//! A process with a replica, made to be killed: tells what it has, then what is
-//! acknowledged, one line each, until somebody ends it.
+//! A Raft replica process for crash tests. It prints the rows that it recovered, then one line per
+//! acknowledged proposal, until the test kills it.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use steading_coordinator::replica::{Options, Replica, Started};
 use steading_protocol_tests::replica_kit::{register, registered};
 use tokio::task::JoinSet;
 
-/// Clients that propose at once.
+/// Number of clients that propose concurrently.
 const CLIENTS: u64 = 4;
 
 fn main() -> anyhow::Result<()> {
@@ -22,13 +22,14 @@ fn main() -> anyhow::Result<()> {
 
 async fn serve(dir: PathBuf, life: u64) -> anyhow::Result<()> {
     let mut options = Options::embedded(dir);
-    // Mostly as a server, and twice in a row as `stead run`.
+    // Run with a checkpoint store, like a server, on six of every eight starts. Run without one,
+    // like `stead run`, on the other two.
     options.keeps_image = life % 8 < 6;
-    // Small, so that segments, checkpoints and snapshots happen in every life.
+    // Use small limits, so that every start creates log segments, checkpoints and snapshots.
     options.segment_bytes = 16 << 10;
     options.cadence.checkpoint_entries = 20;
     options.cadence.snapshot_bytes = 24 << 10;
-    // Nobody listens to the notices: they must not be in anybody's way.
+    // Drop the notice receiver. The replica must keep working when nothing reads its notices.
     let Started { replica, .. } = Replica::start(options)?;
     replica.read_barrier().await?;
     let mut lines = String::new();
@@ -58,7 +59,7 @@ async fn propose(replica: Replica, life: u64, client: u64) -> anyhow::Result<()>
     Ok(())
 }
 
-/// One write: a line is there as a whole or not at all.
+/// Prints `text` in a single write, so that a kill cannot leave a partial line.
 fn say(text: &str) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(text.as_bytes())?;

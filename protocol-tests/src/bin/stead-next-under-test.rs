@@ -1,8 +1,11 @@
-//! `stead` of the next version, as the tests of upgrades start it: it knows one more
-//! feature level, with its one kind of proposal. Nothing but the tests proposes that:
-//! whoever connects to the socket [`PROBES`] in a coordinator's data directory is told what
-//! came of one. Under the name `stead-before-projects` it knows the second level and no later one,
-//! and as `stead-before-parts` the ninth.
+//! A `stead` binary that imitates other versions for upgrade tests.
+//!
+//! By default it acts as the next version, with one more feature level and one new kind of
+//! proposal. A test triggers that proposal by connecting to the [`PROBE_SOCKET`] socket in the
+//! coordinator's data directory, and reads the result from the connection.
+//!
+//! When invoked as `stead-before-projects` it supports only feature level 2, and as
+//! `stead-before-parts` only level 9.
 
 use std::io::Write as _;
 use std::os::unix::net::UnixListener;
@@ -21,11 +24,11 @@ fn main() -> std::process::ExitCode {
     stead::main_of(stead::Edition { feature_level, started })
 }
 
-/// Ends with the process.
+/// Serves the probe socket on a thread that runs until the process exits.
 fn started(coordinator: &Coordinator, data_dir: &Path) {
     let replica = coordinator.replica();
     let path = data_dir.join(PROBES);
-    // What an earlier start left.
+    // Remove the socket left by a previous start.
     let _ = std::fs::remove_file(&path);
     let listener = UnixListener::bind(&path).expect("listen for probes");
     std::thread::spawn(move || {
@@ -37,7 +40,7 @@ fn started(coordinator: &Coordinator, data_dir: &Path) {
                 Ok(_) => "accepted".to_owned(),
                 Err(error) => error.to_string(),
             };
-            // Who asked may be gone.
+            // The caller may already have disconnected.
             let _ = caller.write_all(text.as_bytes());
         }
     });

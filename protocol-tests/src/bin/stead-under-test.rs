@@ -1,4 +1,4 @@
-//! `stead`, as this crate's tests start it.
+//! The `stead` binary that this crate's tests run.
 
 fn main() -> std::process::ExitCode {
     stead::main()

@@ -1,7 +1,9 @@
-//! A machine of a test's own: its `/usr`, `/etc`, `/opt`, `/srv` and package database are
-//! folders that nobody but the test's thread sees, and what it starts. So a story may change
-//! the machine, another one does not notice, nor does it matter what is installed meanwhile;
-//! and `/usr` is small, so that an agent has read it soon.
+//! A private system image for a test, built from bind mounts.
+//!
+//! The test's thread and its child processes get their own `/usr`, `/etc`, `/opt`, `/srv` and
+//! package database. A test can therefore modify the system without affecting other tests, and is
+//! not affected by packages installed on the host meanwhile. The private `/usr` is small, so an
+//! agent scans it quickly.
 
 mod story;
 
@@ -19,17 +21,18 @@ use crate::small_disk::own_mounts;
 
 pub use story::{Story, Then, cached, pipeline, without_cache};
 
-/// Lists programs of the machine that the tests run on, and what they need.
+/// Script that lists the host's programs to copy, with their dependencies.
 const USR: &str = include_str!("usr.sh");
 
-/// What it said, by its parts: asked once, for it takes as long as a run.
+/// Cached output of the `USR` script for each set of parts, because the script takes as long as a
+/// workflow run.
 static LISTS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
-/// Folders of the machine's own, and where they stand in the test's folder.
+/// The private directories, as pairs of a name in the test's directory and a mount point.
 const OWN: [(&str, &str); 5] =
     [("dpkg", "/var/lib/dpkg"), ("etc", "/etc"), ("opt", "/opt"), ("srv", "/srv"), ("usr", "/usr")];
 
-/// Run as root once the machine is there.
+/// Script, run as root, that fills the private directories with files from the host.
 const FURNISH: &str = "tar -c -C / --exclude='python3*/test' --exclude=__pycache__ --exclude='config-*' --exclude=idlelib \
     --exclude=ensurepip --exclude=tkinter --exclude=lib2to3 -T - < list | tar -x
 for it in bin lib lib64 sbin share; do mkdir -p usr/$it usr/local/$it; done
@@ -38,41 +41,44 @@ cp -a /etc/. etc/
 printf 'Package: base\\nStatus: install ok installed\\nVersion: 1.0\\n' > dpkg/status
 chmod 755 . && mkdir src home";
 
-/// How each run is started, see [`Machine::start`].
+/// Script that starts each run. See [`Machine::start`].
 const START: &str = r#"AS= WITH=
 [ ! -e start ] || . ./start
 exec $AS "$STEAD" run "$PIPELINE" --source src --data-dir "$DATA" --json --verbose $WITH"#;
 
-/// Searched by every run that `start` tells nothing else.
+/// The `PATH` of every run, unless the start script overrides it.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A machine, as long as this is held and its test's thread lives.
+/// A private system image. Its mounts last until this value is dropped or the test's thread exits.
 #[derive(Debug)]
 pub struct Machine {
     dir: tempfile::TempDir,
     stead: PathBuf,
 }
 
-/// How a run ended.
+/// The result of one `stead run`.
 #[derive(Debug)]
 pub struct Ran {
     pub code: Option<i32>,
-    /// What its steps printed behind `= `.
+    /// The lines that steps printed with the prefix `= `, without that prefix.
     pub said: String,
     pub executed: u64,
     pub hit: u64,
-    /// All that was printed.
+    /// The complete log of the run.
     pub log: String,
 }
 
-/// The program under test: `STEADING_PROGRAM`, else the one that was built with the tests.
+/// Returns the binary under test: `STEADING_PROGRAM` if set, otherwise `built`.
 pub fn program(built: &str) -> PathBuf {
     std::env::var_os("STEADING_PROGRAM").map_or_else(|| built.into(), PathBuf::from)
 }
 
 impl Machine {
-    /// A machine with a shell and the usual small programs, and with `parts`: `cc`, `python`, or a program's name;
-    /// none where this one does not allow it, or lacks them, which is printed.
+    /// Creates a system with a shell, basic utilities and the given `parts`: `cc`, `python` or the
+    /// name of a program.
+    ///
+    /// Reports a skipped test and returns `None` if the host does not allow mounts or lacks one of
+    /// the parts.
     pub fn new(stead: &str, parts: &[&str]) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             skip("root", "only root can make a machine of mounts");
@@ -95,7 +101,7 @@ impl Machine {
             skip("machine-tools", format!("the machine lacks one of {parts:?}"));
             return None;
         }
-        // Where every user gets to it.
+        // Mount the binary at a path that every user can access.
         let program = machine.dir().join("stead");
         std::fs::write(&program, "").expect("make a file");
         show(&machine.stead, &program);
@@ -106,17 +112,18 @@ impl Machine {
         Some(machine)
     }
 
-    /// The program under test. Where it was built may be covered, as `/usr/src` is.
+    /// Returns the path of the binary inside this system. Its original path may be hidden by a
+    /// mount, for example under `/usr/src`.
     pub fn stead(&self) -> &str {
         self.stead.to_str().expect("a text")
     }
 
-    /// Where scripts begin; `src` in it is the project's source.
+    /// Returns the working directory of scripts. Its `src` subdirectory holds the project's source.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Runs a script as root, to its end, which must be a good one, and returns what it said.
+    /// Runs a script as root, asserts that it succeeds, and returns its stdout.
     pub fn sh(&self, script: &str) -> String {
         let out = self.shell(script, &[]);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -124,7 +131,7 @@ impl Machine {
         text(&out.stdout)
     }
 
-    /// Runs a pipeline on the state in the folder `data`, which is made if it is new.
+    /// Runs a workflow with `data` as the data directory, which is created if needed.
     pub fn run(&self, data: &str, pipeline: &str) -> Ran {
         let path = self.dir().join(format!("{data}.yml"));
         std::fs::write(&path, pipeline).expect("write the pipeline");
@@ -141,8 +148,8 @@ impl Machine {
         Ran { code: out.status.code(), said, executed, hit, log }
     }
 
-    /// How each run is started from now on: shell that may set variables, limits, and what
-    /// goes before the program (`AS`) or behind it (`WITH`).
+    /// Sets a shell script that is sourced before each later run. The script may set variables and
+    /// limits, a command prefix in `AS`, and extra arguments in `WITH`.
     pub fn start(&self, script: &str) {
         std::fs::write(self.dir().join("start"), script).expect("write a file");
     }
@@ -172,7 +179,8 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // The thread may go on with another machine, made from this one.
+        // Unmount explicitly, because the thread may create another `Machine` from the host's
+        // directories.
         let _ = umount2(&self.stead, MntFlags::MNT_DETACH);
         for (_, at) in OWN.iter().rev() {
             let _ = umount2(*at, MntFlags::MNT_DETACH);

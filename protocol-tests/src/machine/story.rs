@@ -1,33 +1,35 @@
-//! One pipeline run twice, with something that happens between, beside its twin without a cache.
+//! Scenario tests for the step cache. A workflow runs before and after a change, and each result is
+//! compared with an uncached run.
 
 use super::{Machine, Ran};
 
-/// What must be true of the second run, besides that it says what it says without a cache.
+/// The expected cache behaviour of the second run. Its output must always match an uncached run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Then {
-    /// Something changed that matters; unchanged it is a hit afterwards.
+    /// The change may invalidate the cache. A third run, with no further change, must be fully
+    /// cached.
     Right,
-    /// Nothing changed that matters: all that can be cached is a hit.
+    /// The change is irrelevant, so every cacheable step must be a hit.
     Hit,
-    /// Nothing may be kept, so nothing is ever a hit.
+    /// The steps must not be cached, so there must be no hits.
     NeverKept,
 }
 
-/// Run by [`Machine::tell`].
+/// A step cache scenario, run by [`Machine::run_scenario`].
 #[derive(Clone, Copy, Debug)]
 pub struct Story<'a> {
-    /// Makes the machine, and the source in `src`, as the first run finds them.
+    /// Script that prepares the system and the `src` directory for the first run.
     pub before: &'a str,
-    /// The job's steps after its checkout. `x-steading` stands on lines of its own.
+    /// The job's steps after the checkout, as YAML. Each `x-steading` key must be on its own line.
     pub steps: &'a str,
-    /// What happens then.
+    /// Script that runs between the first and second runs.
     pub between: &'a str,
     pub then: Then,
 }
 
 impl Machine {
-    /// Runs the story's pipeline, lets happen what happens, and runs it again. Each time it
-    /// must say what it says where nothing is cached.
+    /// Runs the scenario's workflow before and after its `between` script. Asserts that each run's
+    /// output and exit code match those of an uncached run.
     pub fn tell(&self, story: &Story<'_>) {
         self.sh("echo x > src/in.txt");
         self.sh(story.before);
@@ -62,7 +64,8 @@ impl Machine {
     }
 }
 
-/// A step that keeps the `out.txt` that this script writes, and one that says what is in it.
+/// Returns two steps: a cached step that runs `script` to write `out.txt`, and a step that prints
+/// that file.
 pub fn cached(script: &str) -> String {
     let script = script.trim_matches('\n').replace('\n', "\n    ");
     format!(
@@ -73,7 +76,7 @@ pub fn cached(script: &str) -> String {
     )
 }
 
-/// A pipeline with one job of these steps.
+/// Builds a workflow with one job that runs a checkout followed by `steps`.
 pub fn pipeline(steps: &str) -> String {
     let steps = steps.trim_matches('\n').replace('\n', "\n      ");
     format!(
@@ -88,7 +91,7 @@ jobs:
     )
 }
 
-/// The same pipeline with nothing cached.
+/// Returns the workflow with its `x-steading` lines removed, which disables caching.
 pub fn without_cache(pipeline: &str) -> String {
     let lines = pipeline.lines().filter(|line| !line.trim_start().starts_with("x-steading:"));
     lines.map(|line| format!("{line}\n")).collect()

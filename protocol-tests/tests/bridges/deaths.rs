@@ -1,4 +1,5 @@
-//! What happens to GitHub's jobs when something dies: the rows of the table in `ops/docs/runners.md`.
+//! Tests how GitHub jobs behave when a coordinator, an agent or GitHub itself fails. The tests
+//! cover the rows of the failure table in `ops/docs/runners.md`.
 
 use nix::sys::signal::Signal;
 use steading_protocol_tests::cluster::Cluster;
@@ -8,12 +9,12 @@ use super::hub::{Hub, Job};
 use super::{bridge_when, ends, objects, replace_leader};
 use crate::STEAD;
 
-/// Says where it runs, and waits.
+/// Returns a job that reports its PID in a mark and then waits at the gate `name`.
 fn waiting(name: &str) -> Job {
     Job::of_main(&format!("mark {name}-$$; gate {name}; mark done-{name}"))
 }
 
-/// `stead explain` of a run.
+/// Returns the output of `stead explain` for a run.
 fn story(farm: &Cluster, run: usize) -> String {
     farm.stead(&["explain", &format!("run-{run}")])
 }
@@ -68,7 +69,8 @@ fn a_job_that_never_runs_twice_goes_on_while_its_agent_is_cut_off_and_ends_when_
     hub.server.marked("first-", 1);
     let (killed, second) = (agent("killed"), hub.queue("org", waiting("second")));
     hub.server.marked("second-", 1);
-    // Its lease ends no sooner than theirs would, and so tells the time.
+    // This agent serves as a timer: its lease expires no earlier than the leases of the other two
+    // agents.
     let (clock, _) = (agent("clock"), hub.queue("org-spot", waiting("clock")));
     hub.server.marked("clock-", 1);
     cut_off.signal(Signal::SIGSTOP);
@@ -109,7 +111,7 @@ fn a_spot_job_that_lost_its_machine_runs_again_on_demand_once_its_workflow_has_e
     assert_eq!(ends(&farm, 2), ["failure"; 2]);
     assert!(hub.front.reruns.lock().is_empty(), "GitHub has not given them up yet");
 
-    // What is owed outlasts a leader.
+    // The pending re-run survives a leader restart.
     replace_leader(&mut farm, 0);
     wait_for("the agents", || {
         objects(&farm, &["agents", "--json"]).iter().filter(|it| it["connected"] == true).count()

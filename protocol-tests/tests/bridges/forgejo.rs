@@ -1,4 +1,5 @@
-//! A Forgejo 15 as its source has it, as far as runners go: the messages of `runner.v1`, and their REST API.
+//! A fake Forgejo 15, modelled on Forgejo's source code. It implements only the `runner.v1`
+//! protocol and the REST API for runners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,23 +17,23 @@ use super::server::{self, Answer, Call, Forge, Server};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Task {
     label: String,
-    /// As FetchTask answers.
+    /// The task as FetchTask returns it.
     given: Value,
-    /// Who has it, and by which key they asked.
+    /// The UUID of the runner that fetched the task, and that runner's request key.
     runner: Option<(String, String)>,
     pub(super) rows: Vec<String>,
     pub(super) is_closed: bool,
     pub(super) steps: Value,
     pub(super) outputs: Value,
     pub(super) result: Option<String>,
-    /// Signs of life.
+    /// Number of UpdateTask calls received, which serve as heartbeats.
     pub(super) updates: usize,
 }
 
 #[derive(Default)]
 pub(super) struct State {
     pub(super) tasks: Vec<Task>,
-    /// By uuid: id, name and label.
+    /// Maps a runner's UUID to its ID, name and label.
     pub(super) runners: BTreeMap<String, (usize, String, String)>,
     pub(super) registered: usize,
 }
@@ -54,7 +55,8 @@ impl Forgejo {
         ok(farm, &[&["bridge", "forgejo", &url, "--key", "token"], more].concat());
     }
 
-    /// A job of these steps, which have `mark` and `gate`.
+    /// Queues a job that runs these scripts as steps. The scripts can call the shell functions
+    /// `mark` and `gate`.
     pub(super) fn queue(&self, label: &str, steps: &[&str]) -> usize {
         let steps: Vec<Value> =
             steps.iter().map(|step| json!({"run": self.server.script(step)})).collect();
@@ -83,7 +85,7 @@ impl Forgejo {
         state.tasks.len() - 1
     }
 
-    /// Once it is so.
+    /// Waits until the task satisfies `predicate`, and returns a copy.
     pub(super) fn task(&self, task: usize, is_so: impl Fn(&Task) -> bool) -> Task {
         let holds = holds_in_time(|| is_so(&self.state.lock().tasks[task]));
         let task = self.state.lock().tasks[task].clone();
@@ -91,13 +93,13 @@ impl Forgejo {
         task
     }
 
-    /// Its result and its log, once it has ended.
+    /// Waits until the task has finished, and returns its result and log.
     pub(super) fn ended(&self, task: usize) -> (String, String) {
         let task = self.task(task, |task| task.result.is_some());
         (task.result.unwrap(), task.rows.join("\n"))
     }
 
-    /// As a cancel does, or the time that a silent task is given.
+    /// Ends a task from the forge's side, as a cancellation or a heartbeat timeout would.
     pub(super) fn stop(&self, task: usize, result: &str) {
         self.state.lock().end(task, result);
     }

@@ -1,4 +1,5 @@
-//! A real Gitea on loopback, whose jobs the farm executes; and with its own runner, where that is at hand.
+//! Tests a bridge to a real Gitea server on loopback. The farm executes the jobs itself, or with
+//! Gitea's own runner if that is installed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::STEAD;
 struct Gitea {
     url: String,
     it: gitea::Gitea,
-    /// For marks and gates.
+    /// Serves the `mark` and `gate` calls that jobs use to synchronize with the test.
     server: Server,
 }
 
@@ -43,7 +44,8 @@ impl Gitea {
         .unwrap();
     }
 
-    /// Name, conclusion and log of all jobs, once so many have ended.
+    /// Waits until `count` jobs have completed. Returns each job's name and conclusion as one
+    /// string, with the job's log.
     fn jobs(&self, count: usize, farm: &Cluster) -> Vec<(String, String)> {
         let mut jobs = Vec::new();
         let holds = holds_in_time(|| {
@@ -201,7 +203,7 @@ fn a_real_gitea_shows_one_job_that_lost_its_agent_and_its_cancel_ends_a_run() {
         .map(|it| log.find(it).unwrap_or_else(|| panic!("{log}")));
     assert!(title == "it success" && said.is_sorted(), "{title}: {log}");
 
-    // A push cancels the run of the one before.
+    // A push cancels the run of the previous push.
     let began = gitea.server.marks("began").len();
     gitea.push("one", "");
     gitea.server.marked("began", began + 1);

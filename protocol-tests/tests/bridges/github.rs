@@ -1,4 +1,5 @@
-//! Hiring for GitHub, and whose job it is.
+//! Tests how a bridge provisions ephemeral runners for GitHub jobs and determines each job's trust
+//! level.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,7 +15,8 @@ use super::server::When::{After, Before};
 use super::{bridge_when, caching, ends, objects, ok, put_node, refused, replace_leader, tool};
 use crate::STEAD;
 
-/// Each step between a message and a runner that works.
+/// The API calls between GitHub's job message and a working runner. The test kills the leader at
+/// each call.
 const STEPS: [Trap; 11] = [
     Trap("GET", "/queue/", After),
     Trap("POST", "/acquirejobs", Before),
@@ -29,7 +31,7 @@ const STEPS: [Trap; 11] = [
     Trap("GET", "/agents?", After),
 ];
 
-/// Each step of taking a session over, or of replacing one that GitHub has lost.
+/// The API calls that take over a message session, or replace a session that GitHub has lost.
 const TAKEOVER: [Trap; 3] = [
     Trap("PATCH", "/sessions/", Before),
     Trap("PATCH", "/sessions/", After),
@@ -161,7 +163,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     assert_eq!((&run["name"], &run["project"]), (&"org/repo: CI / build".into(), &"web".into()));
     assert_eq!(run["link"], format!("{}/org/repo/actions/runs/{job}", hub.server.url));
 
-    // A new key changes nothing else.
+    // Replacing the key leaves the bridge's other settings unchanged.
     let before = objects(&farm, &["bridge", "list", "--json"]);
     ok(&farm, &["bridge", "github", &url, "--key", "app.pem"]);
     assert_eq!(objects(&farm, &["bridge", "list", "--json"]), before);
@@ -170,7 +172,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
             .contains("remove that bridge first")
     );
 
-    // The job that runs comes to its end.
+    // Removing the bridge lets the running job finish.
     assert!(
         ok(&farm, &["bridge", "remove", "org"])
             .contains("removed when no runners remain (currently 1 runner)")
@@ -214,7 +216,7 @@ fn a_forks_job_runs_nothing_on_an_ordinary_agent_and_all_on_one_for_strangers() 
     assert_eq!(ends(&farm, 2)[1], "success");
     assert!(farm.stead(&["logs", "run-2"]).contains("Agent `outside`"));
 
-    // What a job itself says of whose it is, nobody listens to.
+    // A job cannot change its trust level by calling the job-started hook again.
     let asks_again = "GITHUB_RUN_ID=1 \"${ACTIONS_RUNNER_HOOK_JOB_STARTED%/*}/stead\" __job-started || mark refused";
     assert_eq!(hub.result(hub.queue("org", Job::of_main(asks_again))), "succeeded");
     assert_eq!(hub.server.marks("refused").len(), 1);
@@ -258,7 +260,7 @@ fn a_runner_that_gets_no_job_leaves_and_one_that_cannot_start_is_not_hired_witho
     let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.bridge(&farm, &["--labels", "org", "--idle", "1s"]);
     *hub.front.holds_jobs.lock() = true;
-    // The first one hears that its registration is gone, and the farm does not.
+    // GitHub deletes the first runner's registration, but the farm never receives the response.
     hub.server.set(Trap("DELETE", "/agents/", After));
     let jobs = [(); 3].map(|()| hub.queue("org", Job::of_main(":")));
     hub.server.marked("listening-", 1);
@@ -308,7 +310,8 @@ fn agents_on_which_runners_do_not_come_up_stop_no_other_and_none_outstays_its_jo
     });
     let listener = Hub::runner(&farm).join("bin/Runner.Listener");
     let text = std::fs::read_to_string(&listener).unwrap();
-    // It fails at the first two agents where it is started, which is where most is free.
+    // The runner fails on the first two agents that start it. Those are the agents with the most
+    // free slots.
     farm.farm().shared_file("first");
     let (first, agent) = (farm.farm().dir().join("first"), "${RUNNER_TRACKING_ID%_*}");
     let fails = format!(
@@ -344,7 +347,7 @@ fn the_jobs_of_another_controller_are_left_to_it_and_a_bridge_stays_in_its_group
     let asked =
         || emulator.requests().iter().filter(|it| it.endpoint == Endpoint::Sessions).count();
     let before = asked();
-    // Long after its first look at what waits.
+    // Wait until the bridge has had ample time to inspect the queued jobs.
     wait_for("it to ask again and again", || asked() >= before + 5);
     let bridge = bridge_when(&farm, |it| it["problems"].to_string().contains("another listener"));
     assert_eq!((&bridge["hired"], hub.runners()), (&0.into(), 0));

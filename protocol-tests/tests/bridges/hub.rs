@@ -1,5 +1,7 @@
-//! GitHub, as far as a bridge sees it: the emulator of the crate `scaleset`, and in front of it what that lacks,
-//! which is the REST API of workflows' runs and what a stand-in for the runner asks.
+//! A fake GitHub for bridge tests.
+//!
+//! A proxy in front of the `scaleset` crate's emulator adds the endpoints that the emulator lacks:
+//! the REST API for workflow runs, and the endpoints that the fake runner calls.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,18 +22,19 @@ use super::server::{self, Answer, Call, Forge, LOOK, Server};
 
 const INSTALLATION: i64 = 77;
 
-/// A workflow's run of one job.
+/// A workflow run with a single job.
 #[derive(Clone, Debug)]
 pub(super) struct Job {
     pub(super) head: &'static str,
     pub(super) event: &'static str,
     pub(super) branch: &'static str,
-    /// Scripts: its step, and one with `if: always()`.
+    /// The script of the job's main step. `always` is the script of a second step with
+    /// `if: always()`.
     pub(super) step: String,
     pub(super) always: String,
-    /// A module that node runs.
+    /// A JavaScript module that the job runs with Node.js.
     pub(super) action: String,
-    /// Another job of its workflow has failed by itself.
+    /// Whether another job in the same workflow run has failed independently.
     pub(super) has_failing_sibling: bool,
 }
 
@@ -56,16 +59,17 @@ impl Job {
 
 pub(super) struct Front {
     pub(super) emulator: Emulator,
-    /// By their ids, each with the runner that took it.
+    /// Jobs by ID, each with the name of the runner that took the job.
     jobs: Mutex<BTreeMap<i64, (Job, String)>>,
-    /// Runs of which failed jobs were to run again, and what was asked about artifacts.
+    /// IDs of the runs for which a re-run of failed jobs was requested. `artifacts` records the
+    /// artifact API calls.
     pub(super) reruns: Mutex<Vec<i64>>,
     pub(super) artifacts: Mutex<Vec<String>>,
-    /// No runner gets a job meanwhile.
+    /// While true, no runner receives a job.
     pub(super) holds_jobs: Mutex<bool>,
-    /// No session hears of new jobs.
+    /// While true, message sessions receive no `JobAvailable` messages.
     pub(super) hides_offers: Mutex<bool>,
-    /// Where configurations for the real runner come from.
+    /// URL of the service that generates configurations for the real runner.
     pub(super) service: Mutex<Option<String>>,
     functions: Mutex<String>,
 }
@@ -97,7 +101,7 @@ impl Hub {
         Self { front, server }
     }
 
-    /// A folder with the stand-in for GitHub's runner.
+    /// Writes the fake GitHub runner to a directory and returns the directory's path.
     pub(super) fn runner(farm: &Cluster) -> PathBuf {
         let runner = farm.farm().dir().join("stand-in");
         let listener = runner.join("bin/Runner.Listener");
@@ -107,7 +111,8 @@ impl Hub {
         runner
     }
 
-    /// Makes a bridge with the stand-in, unless the arguments name a runner, and a token, unless they name a key.
+    /// Creates a bridge. It uses the fake runner and a personal access token unless `more` contains
+    /// `--runner` or `--key`.
     pub(super) fn bridge(&self, farm: &Cluster, more: &[&str]) -> String {
         std::fs::write(farm.farm().dir().join("token"), format!("{DEFAULT_PAT}\n")).unwrap();
         let (url, runner) = (format!("{}/org", self.server.url), Self::runner(farm));
@@ -118,7 +123,7 @@ impl Hub {
         ok(farm, &words)
     }
 
-    /// Once the label's scale set has a session.
+    /// Waits until the scale set for `label` has a message session, and returns the scale set's ID.
     pub(super) fn set(&self, label: &str) -> ScaleSetId {
         let mut found = None;
         wait_for(&format!("a session for `{label}`"), || {
@@ -131,14 +136,14 @@ impl Hub {
 
     pub(super) fn queue(&self, label: &str, job: Job) -> i64 {
         let set = self.set(label);
-        // Nobody sees it before it is known.
+        // Take the lock first, so that no request handler sees the job before it is recorded.
         let mut jobs = self.front.jobs.lock();
         let id = self.front.emulator.queue_job(set, [label]).get();
         jobs.insert(id, (job, String::new()));
         id
     }
 
-    /// `succeeded` or `failed`, once it has ended.
+    /// Waits until the job has finished, and returns `succeeded` or `failed`.
     pub(super) fn result(&self, job: i64) -> String {
         holds_in_time(|| self.front.result(job).is_some());
         let result = self.front.result(job);
@@ -146,7 +151,7 @@ impl Hub {
             .unwrap_or_else(|| panic!("job {job} does not end: {:?}", self.front.emulator.state()))
     }
 
-    /// As GitHub does with a job whose runner is silent for ten minutes.
+    /// Fails the job, as GitHub does when the job's runner has been silent for ten minutes.
     pub(super) fn give_up(&self, job: i64) {
         self.front.emulator.complete_job(JobRequestId(job), Some("failed"));
     }
@@ -161,7 +166,8 @@ impl Front {
         self.emulator.state().jobs.into_iter().find(|it| it.id.get() == job)?.result
     }
 
-    /// What the stand-in is to do, as a script.
+    /// Waits for a job for the fake runner `name`, and returns the script that the runner should
+    /// execute.
     async fn next(&self, name: &str, url: &str) -> String {
         loop {
             let state = self.emulator.state();
@@ -221,7 +227,8 @@ impl Front {
         (200, answer.to_string())
     }
 
-    /// The emulator's answer, with our address for its own.
+    /// Forwards the request to the emulator, and replaces the emulator's address in the response
+    /// with `url`.
     async fn pass_on(&self, call: &Call, url: &str) -> Answer {
         let mut asked = request(call.method.clone(), &(self.emulator.uri() + &call.path)).unwrap();
         asked = asked.headers(call.headers.clone()).body(call.body.clone());
@@ -265,7 +272,7 @@ impl Forge for Front {
             ["api", "v3", "repos", "org", "repo", "actions", "runs", id, ref below @ ..] => {
                 self.of_run(id.parse().unwrap(), below)
             }
-            // The emulator lacks it.
+            // The emulator does not implement this endpoint.
             [.., set, "acquirablejobs"] => {
                 let state = self.emulator.state();
                 let jobs = state.jobs_in(ScaleSetId(set.parse().unwrap()), JobState::Available);

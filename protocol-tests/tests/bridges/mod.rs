@@ -1,5 +1,9 @@
-//! The farm as self-hosted runners: of an emulated GitHub with a stand-in for its runner (`github`, `deaths`) and
-//! with the real one (`official`); of a Forgejo that is made after its source (`tasks`), and of a real Gitea (`gitea`).
+//! Tests bridges, through which the farm provides self-hosted runners to a forge's own CI system.
+//!
+//! - GitHub is emulated. `github` and `github_failures` use a fake runner, and `official_runner`
+//!   uses the real one.
+//! - `forgejo_jobs` uses a fake Forgejo that is modelled on Forgejo's source code.
+//! - `gitea` uses a real Gitea server.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
@@ -19,14 +23,14 @@ pub(crate) use steading_capabilities::tool;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::holds_in_time;
 
-/// What `stead` prints, if it goes well.
+/// Runs `stead`, asserts that it succeeds, and returns its stdout.
 pub(crate) fn ok(farm: &Cluster, words: &[&str]) -> String {
     let out = farm.output(words);
     assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// What it says, if it does not.
+/// Runs `stead`, asserts that it exits with code 2, and returns its stderr.
 pub(crate) fn refused(farm: &Cluster, words: &[&str]) -> String {
     let out = farm.output(words);
     assert_eq!(out.status.code(), Some(2), "{words:?}: {out:?}");
@@ -37,7 +41,7 @@ pub(crate) fn objects(farm: &Cluster, words: &[&str]) -> Vec<Value> {
     farm.stead(words).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// The first bridge, once it is so.
+/// Waits until the first listed bridge satisfies `predicate`, and returns its JSON.
 fn bridge_when(farm: &Cluster, is_so: impl Fn(&Value) -> bool) -> Value {
     let mut bridge = Value::Null;
     let holds = holds_in_time(|| {
@@ -49,7 +53,8 @@ fn bridge_when(farm: &Cluster, is_so: impl Fn(&Value) -> bool) -> Value {
     bridge
 }
 
-/// How all runs ended, oldest first, once there are so many and none goes on.
+/// Waits until at least `count` runs exist and all have finished. Returns their final states,
+/// oldest first.
 fn ends(farm: &Cluster, count: usize) -> Vec<String> {
     let mut states = Vec::new();
     let holds = holds_in_time(|| {
@@ -62,13 +67,13 @@ fn ends(farm: &Cluster, count: usize) -> Vec<String> {
     states
 }
 
-/// Kills a coordinator, and starts it again.
+/// Kills a coordinator and restarts it.
 fn replace_leader(farm: &mut Cluster, leader: usize) {
     farm.kill_9(leader);
     farm.start_coordinator(leader);
 }
 
-/// A copy of the first node on PATH, at a place of a runner's.
+/// Copies the first `node` binary on PATH to the location where GitHub's runner expects it.
 fn put_node(runner: &std::path::Path) {
     let path = std::env::var_os("PATH").unwrap();
     let node =
@@ -77,8 +82,9 @@ fn put_node(runner: &std::path::Path) {
     std::fs::copy(node, runner.join("externals/node20/bin/node")).unwrap();
 }
 
-/// A module that restores a cache with GitHub's own client, saves it if it was not there, and leaves a mark of what it
-/// found: `cache-WHO-FOUND`.
+/// Returns a JavaScript module that restores a cache with GitHub's `@actions/cache` client and
+/// saves the cache on a miss. The module reports the restored content with the mark
+/// `cache-WHO-FOUND`.
 fn caching(toolkit: &std::path::Path, url: &str, who: &str) -> String {
     format!(
         "const cache = await import('{}/@actions/cache/lib/cache.js');

@@ -1,4 +1,5 @@
-//! GitHub's own runner, unmodified, on the farm. `service.mjs` gives it jobs.
+//! Runs GitHub's official, unmodified runner on the farm. The runner receives its jobs from
+//! `service.mjs`.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -20,7 +21,7 @@ struct Official {
     hub: Hub,
     farm: Cluster,
     service: String,
-    /// Ends with its input.
+    /// The `service.mjs` process, which exits when its stdin closes.
     _process: Child,
 }
 
@@ -72,7 +73,7 @@ impl Official {
         self.ask("actions", Some(json!({"name": name, "files": files})));
     }
 
-    /// How the job ended, and its log.
+    /// Runs a job and returns its conclusion and log.
     fn run(&self, job: Job, mut spec: Value) -> (String, String) {
         let git_ref = if job.event == "push" { "refs/heads/main" } else { "refs/pull/1/merge" };
         let (event, id) = (job.event, self.hub.queue("org", job));
@@ -131,7 +132,8 @@ fn the_official_runner_finds_our_cache_keeps_artifacts_at_github_and_runs_nothin
         .map(|when| json!({"run": server.script("mark fork"), "if": when}));
     let (conclusion, log) = it.run(Job::of_fork(""), json!({"steps": steps}));
     assert!(conclusion == "failed" && log.contains("this job comes from a fork"), "{log}");
-    // What our own steps are held to: SIGPIPE is ignored, and the input is a pipe.
+    // Confirm two behaviours that Steading's own runner must match: SIGPIPE is ignored, and stdin
+    // is a pipe.
     let run = "{ while echo line; do :; done; } 2>&- | grep -q line; test -p /dev/stdin; exit 3";
     let (conclusion, log) =
         it.run(Job::of_main(""), json!({"steps": [{"run": run, "shell": "bash"}]}));
@@ -146,7 +148,8 @@ fn the_official_runners_containers_are_the_agents() {
         return;
     };
     let (host, dir) = (format!("unix://{}", engine.display()), it.farm.farm().dir());
-    // Busybox, and the libraries of this machine's node with the list of where they are.
+    // Build an image from BusyBox, the shared libraries of the host's `node`, and the host's
+    // `ld.so.cache`.
     let image = format!(
         "mkdir -p root/bin && cp \"$(command -v busybox)\" root/bin && for it in sh cat nc sleep; do ln -s busybox root/bin/$it; done
          ldd official/externals/node20/bin/node | grep -o '/[^ ]*' | xargs cp -L --parents -t root /etc/ld.so.cache

@@ -1,5 +1,8 @@
-//! What the forges of these stories have in common: a server on loopback at which jobs leave marks and wait at
-//! gates, which can be away, and which holds a call up until a test has done something.
+//! The loopback HTTP server that the fake forges share.
+//!
+//! Jobs synchronize with a test through this server. A job records a *mark* to report progress, and
+//! waits at a *gate* until the test opens it. The server can also simulate an outage, or block a
+//! chosen request while the test kills the caller.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,15 +21,16 @@ use serde_json::Value;
 use steading_protocol_tests::farm::wait_for;
 use tokio::runtime::Runtime;
 
-/// Between two looks of a call that waits.
+/// Polling interval of a request handler that waits for a condition.
 pub(super) const LOOK: Duration = Duration::from_millis(5);
 
-/// Defines `ask PATH`, `mark NAME` and `gate NAME` for a script, which need nothing but bash and sed.
+/// Defines the shell functions `ask PATH`, `mark NAME` and `gate NAME`. They require only bash and
+/// sed.
 const FUNCTIONS: &str = r#"ask() { (exec 3<>/dev/tcp/127.0.0.1/PORT; printf 'GET %s HTTP/1.0\r\n\r\n' "$1" >&3; sed '1,/^\r$/d' <&3); }; mark() { ask "/mark/$1"; }; gate() { ask "/gate/$1"; }"#;
 
 pub(super) struct Call {
     pub(super) method: Method,
-    /// With its query.
+    /// The request path, including the query string.
     pub(super) path: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
@@ -48,8 +52,10 @@ pub(super) trait Forge: Send + Sync + 'static {
     fn answer(&self, call: Call, url: &str) -> impl Future<Output = Answer> + Send;
 }
 
-/// A call at which somebody is to be killed: by its method and a part of its path, before the forge has done it or
-/// after. It is never answered.
+/// Selects a request at which the test kills a process. The selected request never gets a response.
+///
+/// The fields are the HTTP method, a substring of the path, and whether the request blocks before
+/// or after the forge handles it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trap(pub(super) &'static str, pub(super) &'static str, pub(super) When);
 
@@ -97,12 +103,12 @@ impl Server {
         Self { url, stage, runtime }
     }
 
-    /// A script with `ask`, `mark` and `gate`.
+    /// Returns `script` preceded by the definitions of `ask`, `mark` and `gate`.
     pub(super) fn script(&self, script: &str) -> String {
         format!("{}; {script}", FUNCTIONS.replace("PORT", self.url.rsplit(':').next().unwrap()))
     }
 
-    /// When each mark was left that begins so, and what follows that.
+    /// Returns the suffix and arrival time of each mark that starts with `name`.
     pub(super) fn marks(&self, name: &str) -> Vec<(String, Instant)> {
         let marks = &self.stage.lock().marks;
         marks
@@ -111,7 +117,7 @@ impl Server {
             .collect()
     }
 
-    /// Waits for so many such marks; what follows the name in the last one.
+    /// Waits for `count` marks that start with `name`, and returns the suffix of the last of them.
     pub(super) fn marked(&self, name: &str, count: usize) -> String {
         wait_for(&format!("{count} marks `{name}`"), || self.marks(name).len() >= count);
         self.marks(name).swap_remove(count - 1).0
@@ -130,7 +136,8 @@ impl Server {
         wait_for(&format!("{trap:?}"), || self.stage.lock().trap.is_none());
     }
 
-    /// Answers as a proxy without its forge to the farm while this is done, and until it has refused so many calls.
+    /// Simulates a forge outage by returning proxy errors. The outage lasts until `meanwhile` has
+    /// returned and `calls` further requests have been refused.
     pub(super) fn away(&self, calls: usize, meanwhile: impl FnOnce()) {
         self.stage.lock().is_away = true;
         meanwhile();
@@ -163,7 +170,7 @@ async fn answer(
     } else if stage.lock().is_away {
         stage.lock().refused += 1;
         let turn = stage.lock().refused;
-        // As proxies say it.
+        // Cycle through the error responses that real proxies send.
         let all =
             [(404, "away"), (401, r#"{"code": "who"}"#), (403, "no"), (200, r#"{"is": "away"}"#)];
         let (status, said) =
@@ -173,7 +180,7 @@ async fn answer(
         std::future::pending().await
     } else {
         let answer = forge.answer(call, &url).await;
-        // Not at a poll that brought nothing.
+        // An empty long poll (status 202) does not trigger the trap.
         if answer.0 != 202 && springs(When::After) {
             std::future::pending::<()>().await;
         }

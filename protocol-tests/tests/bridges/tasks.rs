@@ -1,4 +1,5 @@
-//! Jobs of Forgejo that the farm executes itself, and what happens to them when something dies.
+//! Tests Forgejo jobs that the farm executes itself, including during failures of agents,
+//! coordinators and the forge.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
@@ -125,7 +126,7 @@ fn no_job_is_lost_or_doubled_where_the_leader_dies_while_it_takes_one() {
     for step in steps {
         let leader = farm.leader();
         forge.server.set(step);
-        // Two, for the leader may have registered a runner ahead.
+        // Queue two jobs, because the leader may have registered one runner in advance.
         let tasks = [(); 2].map(|()| forge.queue("org", &["mark ran"]));
         forge.server.wait_until_sprung();
         replace_leader(&mut farm, leader);
@@ -146,9 +147,10 @@ fn the_lead_is_not_handed_on_while_a_job_is_being_taken_unless_the_forge_hangs()
     forge.server.set(Trap("POST", "/FetchTask", After));
     let (leader, task) = (farm.leader(), forge.queue("org", &[":"]));
     forge.server.wait_until_sprung();
-    // A stall of this machine may have moved the lead, and then nobody has to be waited for.
+    // If the host stalled, leadership may have moved already, and the transfer then has nothing to
+    // wait for.
     let (has_moved, asked) = (farm.leader() != leader, Instant::now());
-    // Whether the other one takes over in time is not the question.
+    // Ignore the result: whether the new leader takes over in time is irrelevant here.
     farm.output(&["cluster", "transfer"]);
     assert!(has_moved || asked.elapsed() >= Duration::from_secs(3), "{}", farm.logs());
     assert_eq!(forge.ended(task).0, "success");
@@ -182,7 +184,7 @@ fn a_spot_job_whose_agent_dies_begins_again_and_the_forge_shows_one_job_but_anot
         "{log}"
     );
 
-    // Nobody keeps the other one alive, so that the forge gives it up.
+    // Nothing sends heartbeats for the non-spot job, so the forge will time it out.
     let updates = forge.task(once, |_| true).updates;
     bridge_when(&farm, |it| it["busy"] == 1);
     assert_eq!(forge.task(once, |_| true).updates, updates);
@@ -254,7 +256,7 @@ fn without_coordinators_a_job_goes_on_or_freezes_by_its_label_and_without_its_fo
 #[test]
 fn forgejos_own_runner_is_hired_for_each_job_and_the_forge_hears_of_one_that_is_ended() {
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 2));
-    // As `forgejo-runner one-job`, with what its arguments say.
+    // A script that imitates `forgejo-runner one-job` and takes its credentials from its arguments.
     let runner = format!(
         r#"#!/bin/bash
 {}

@@ -1,4 +1,5 @@
-//! The leader is killed at each step between a hook and its last status. `STEADING_KILLS=200` for more.
+//! Kills the leader at each step between a webhook delivery and the final commit status. Set
+//! `STEADING_KILLS=200` for a longer test.
 
 use std::time::Duration;
 
@@ -9,13 +10,16 @@ use super::{Site, size, workflow};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum At {
-    /// Some time after the hook was sent, and before its answer is waited for.
+    /// A random time after the webhook is sent, without waiting for the response.
     Hook,
-    /// While the forge holds the call that has these words: before it is done, or after.
+    /// While the forge blocks the request that contains this text. The flag is true to block after
+    /// handling the request, and false to block before.
     Call(&'static str, bool),
-    /// Some time after the import has fetched: it ends, the runs are admitted one by one, the event ends.
+    /// A random time after the import job has fetched the commit. In that period the import
+    /// finishes, the runs are admitted one by one, and the event completes.
     Admission,
-    /// The forge takes its `pending` when the next leader has told the end.
+    /// While the forge blocks the `pending` status, which it then applies after the next leader has
+    /// reported the final status.
     Overtaken,
 }
 
@@ -37,7 +41,7 @@ fn wherever_the_leader_dies_a_push_gets_one_run_for_each_workflow_and_its_end_as
     let (kills, seed) =
         (size("STEADING_KILLS", 10), size("STEADING_SEED", u64::from(std::process::id())));
     println!("STEADING_SEED={seed}");
-    // A late status has to arrive within that time, also on a busy machine.
+    // The delayed status must arrive within this time, even on a busy machine.
     let mut site = Site::in_doubt_for(3, 10_000);
     let it = workflow("push", &site.gate("$GITHUB_SHA"));
     let hub = Hub::start(&site, &[("one.yml", &it), ("two.yml", &it)], "");
@@ -86,9 +90,11 @@ fn an_event_that_waits_outlives_collections() {
     hub.status(&site, commit, "one.yml", "success");
 }
 
-/// `share`: of the time in which the step may lie, in 1,024 parts.
+/// Delivers one push and kills the leader at `at`. `share` is the delay before the kill, in
+/// 1,024ths of the step's time window.
 fn round_of(site: &mut Site, hub: &Hub, (at, share): (At, u32), payload: &Value, commit: &str) {
-    // What a new leader says again of the round before must not spring this one's trap: so it names the commit.
+    // Restrict the trap to this commit, because a new leader may resend the previous round's
+    // statuses.
     hub.state.lock().trap = match at {
         At::Hook => None,
         At::Call(words, after) => Some((words, after)),
@@ -117,7 +123,7 @@ fn round_of(site: &mut Site, hub: &Hub, (at, share): (At, u32), payload: &Value,
         site.restart(leader);
         answer.join().unwrap()
     });
-    // As its poll would, a minute later.
+    // Redeliver a rejected webhook, in place of the poll that would find the push a minute later.
     site.until("the hook to be taken", || {
         answer.starts_with("202") || hub.deliver("push", payload).starts_with("202")
     });

@@ -1,4 +1,5 @@
-//! Who gets in at the door, and what they may do there.
+//! Tests the coordinator's web server: sessions and their permissions, webhook delivery through
+//! followers, and TLS.
 
 use hyper::Response;
 

@@ -1,4 +1,4 @@
-//! From a push to production by the page.
+//! Tests the path from a push to a production deployment that is approved in the web UI.
 
 use serde_json::json;
 use steading_protocol_tests::browser::Browser;
@@ -62,7 +62,7 @@ fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
     browser.wait_for_text("Live in production, staging");
     check(&mut browser, "releases", &["web", "Releases"]);
 
-    // Where a job has deployed is a link only if that leads into the web.
+    // An environment's URL is rendered as a link only if it is a web address.
     let run = get("/")["list"]["runs"][0]["run_id"].take();
     for (name, url, links) in [
         ("staging", "https://staging.example.com/", 1),

@@ -1,4 +1,5 @@
-//! One address for all replicas, as a load balancer gives it; and what servers of these stories have in common.
+//! A load balancer that gives all coordinators one web address, and HTTP helpers that the fake
+//! servers share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +24,8 @@ pub(crate) trait Serves: Send + Sync + 'static {
     fn answer(&self, call: Request<Bytes>) -> impl Future<Output = Response<Bytes>> + Send;
 }
 
-/// Serves on loopback what `make` makes of the address.
+/// Starts an HTTP server on loopback. `make` receives the server's URL and returns the request
+/// handler.
 pub(crate) fn serve<T: Serves>(make: impl FnOnce(String) -> T) -> Arc<T> {
     steading_proto::tls::install_crypto_provider();
     let listener = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -40,7 +42,7 @@ pub(crate) fn serve<T: Serves>(make: impl FnOnce(String) -> T) -> Arc<T> {
                 async move {
                     let (head, body) = call.into_parts();
                     let (it, body) = it.zip(body.collect().await.ok()).ok_or("it is gone")?;
-                    // It is done, though who asked has gone.
+                    // Spawn the handler so that it completes even if the client disconnects.
                     let done = RUNTIME.spawn(async move {
                         it.answer(Request::from_parts(head, body.to_bytes())).await
                     });
@@ -58,7 +60,7 @@ pub(crate) fn answer(status: u16, kind: &str, body: impl Into<Bytes>) -> Respons
     Response::builder().status(status).header("content-type", kind).body(body.into()).unwrap()
 }
 
-/// Sends it to the server at `url`; none where that does not answer.
+/// Sends `call` to the server at `url`. Returns `None` if the server does not respond.
 pub(super) async fn pass(url: &str, call: &Request<Bytes>) -> Option<Response<Bytes>> {
     let asked = request(call.method().clone(), &format!("{url}{}", call.uri())).unwrap();
     let got = asked.headers(call.headers().clone()).body(call.body().clone()).send().await.ok()?;
@@ -68,7 +70,7 @@ pub(super) async fn pass(url: &str, call: &Request<Bytes>) -> Option<Response<By
     Some(answer)
 }
 
-/// `line`: method and path.
+/// Sends a blocking HTTP request. `line` is the method and the path, such as `GET /runs/3`.
 pub(crate) fn fetch(
     url: &str,
     line: &str,
@@ -89,15 +91,15 @@ pub(crate) fn fetch(
 #[derive(Default)]
 pub(super) struct Front {
     pub(super) url: String,
-    /// The first that answers is asked.
+    /// The coordinators' URLs. Each request goes to the first coordinator that responds.
     pub(super) replicas: Mutex<BTreeMap<usize, String>>,
-    /// As they came, each with its answer.
+    /// Webhook requests in arrival order, each with the response's status and body.
     pub(super) hooks: Mutex<Vec<(Request<Bytes>, u16, String)>>,
-    /// The page goes out without its Content-Security-Policy.
+    /// Whether to remove the Content-Security-Policy header from responses.
     pub(super) strips_policy: AtomicBool,
-    /// What followed `/mark/` in all that was asked for.
+    /// The suffixes of all requested paths that start with `/mark/`.
     pub(super) marks: Mutex<BTreeSet<String>>,
-    /// What `/bare` shows.
+    /// The HTML that is served at `/bare`.
     pub(super) bare: Mutex<String>,
 }
 

@@ -1,4 +1,5 @@
-//! A real Gitea. `STEADING_AWAY_S=600` has it be away for so long.
+//! Tests repository events against a real Gitea server. Set `STEADING_AWAY_S=600` to extend the
+//! simulated outage to 600 seconds.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -123,7 +124,7 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
     put(&gitea, &gitea.token, "boss", "main", (".gitea/workflows/docs.yml", &docs));
     ask(&gitea.token, Method::PATCH, "", json!({"private": false})).unwrap();
     ask(&eve, Method::POST, "/forks", json!({})).unwrap();
-    // This is no change of the pull request's.
+    // This commit to the base branch must not count as a change in the pull request.
     put(&gitea, &gitea.token, "boss", "main", ("docs/new", ""));
     let required = ["ci", "docs"].map(|it| format!("steading/{it}.yml (pull_request)"));
     ask(&gitea.token, Method::POST, "/branch_protections", json!({"rule_name": "main", "enable_status_check": true, "status_check_contexts": required})).unwrap();
@@ -155,7 +156,8 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
     );
     site.until("the merge", || merge().is_ok());
 
-    // Without a fork, by who may only read: its payload names the repository itself.
+    // A read-only user opens a pull request without a fork, so the payload names the base
+    // repository as the source.
     let url = gitea.url.replace("://", &format!("://eve:{eve}@"));
     let script = format!(
         "git clone -q {url}/boss/web.git eve; cd eve; git -c user.name=E -c user.email=e@example.com commit -q --allow-empty -m More; git push -q origin HEAD:refs/for/main/more; git rev-parse HEAD"
@@ -268,7 +270,7 @@ fn what_gitea_changes_without_a_hook_is_found_and_a_merge_in_haste_is_tested_all
     status(&site, &gitea, &above, CI, "success");
     ask(Method::PATCH, "/pulls/2", json!({"title": "Words"})).unwrap();
     status(&site, &gitea, &above, "title.yml", "success");
-    // The one above is for `main` now, and brings all that was squashed.
+    // Pull request 2 is retargeted to `main`, and its diff then includes all the squashed changes.
     merge(1, "squash");
     status(&site, &gitea, &above, CI, "failure");
 
@@ -345,7 +347,8 @@ fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
     site.until("the next second", || second() > began);
     site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
     site.say("project add web --repository home:boss/web --no-hook --poll 1s");
-    // These pushes show that a whole poll has ended since the farm read the trigger.
+    // Once these pushes are processed, a complete poll has run since the farm read the workflow's
+    // trigger.
     for file in ["a", "b", "c"] {
         site.event_of(&put(&gitea, &gitea.token, "boss", "main", (file, "")), "done");
     }
@@ -385,13 +388,13 @@ fn start() -> Option<(Site, Gitea)> {
     Some((site, gitea))
 }
 
-/// The two commands of the first day; what the second says.
+/// Runs `stead forge add` and `stead project add`, and returns the second command's output.
 fn connect(site: &Site, gitea: &Gitea) -> String {
     site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
     site.say("project add web --repository home:boss/web")
 }
 
-/// Commits a file; answers the commit.
+/// Commits a file and returns the commit's SHA.
 fn put(
     gitea: &Gitea,
     token: &str,
@@ -406,7 +409,8 @@ fn put(
     serde_json::from_str::<Value>(&made).unwrap()["commit"]["sha"].as_str().unwrap().to_owned()
 }
 
-/// What Gitea shows under a context with these words, once it is in this state.
+/// Waits until `commit` has a status in `state` whose context contains `context`, and returns that
+/// status.
 fn status(site: &Site, gitea: &Gitea, commit: &str, context: &str, state: &str) -> Value {
     let mut found = None;
     site.until(&format!("{state} for {context} of {commit}"), || {
@@ -423,7 +427,7 @@ fn status(site: &Site, gitea: &Gitea, commit: &str, context: &str, state: &str) 
     found.unwrap()
 }
 
-/// By its button, for its API has no such call.
+/// Redelivers a webhook through Gitea's web UI, because Gitea's API has no endpoint for redelivery.
 fn redeliver(gitea: &Gitea, delivery: &str) {
     let mut jar = std::collections::BTreeMap::new();
     let lines = [

@@ -1,4 +1,4 @@
-//! Stories against the stand-in for GitHub.
+//! Tests pushes, pull requests, schedules and commit statuses against the fake GitHub.
 
 use std::time::Duration;
 
@@ -40,7 +40,8 @@ fn a_pull_request_is_tested_as_its_merge_and_a_strangers_only_once_that_commit_w
         hub.status(&site, &commit_of(&first), "steading (", "pending")["description"],
         "Waiting for approval"
     );
-    // It changes behind the approver's back, and the hook of that is late.
+    // The pull request gets a new commit before it is approved, so an approval of the old commit
+    // must fail.
     let second = hub.pull(2, 5, "A stranger's", &[("two.txt", "")]);
     hub.deliver("pull_request", &second);
     hub.status(&site, &commit_of(&first), "steading (", "error");
@@ -58,7 +59,7 @@ fn a_pull_request_is_tested_as_its_merge_and_a_strangers_only_once_that_commit_w
     assert!(site.say(&format!("explain {}", event["runs"][0].as_str().unwrap())).contains("apart"));
     hub.status(&site, &commit_of(&second), "steading (", "success");
 
-    // The forge's merge is of a commit that nobody has seen.
+    // The forge's merge ref contains a newer commit that the approver has not seen.
     let third = hub.pull(2, 5, "A stranger's", &[("three.txt", "")]);
     hub.deliver("pull_request", &third);
     hub.pull(2, 5, "A stranger's", &[("four.txt", "")]);
@@ -109,7 +110,8 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
         "{names} {event}"
     );
     assert!(site.log_of(&event).contains("key-true"));
-    // Only the default branch is trusted, and a new one has changed what it has of its own.
+    // Only the default branch is trusted. For a new branch, path filters see only the branch's own
+    // commits.
     let (names, event) = ran(&hub.push("master", "Words", &[("docs/a", "")]));
     assert!(
         names == "all.yml docs.yml" && site.log_of(&event).contains("key-false"),
@@ -117,7 +119,8 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
     );
     assert_eq!(ran(&hub.push("calls", "A call", &[])).0, "all.yml calls.yml");
 
-    // What a lost hook would have started, the next one does; and the lost one is late then.
+    // The next webhook also covers the changes of a lost webhook. If the lost webhook arrives
+    // later, it is deferred.
     let lost = hub.commit("main", "Lost", &[("docs/b", "")]);
     let (names, event) = ran(&hub.push("main", "Next", &[("code", "2")]));
     assert!(
@@ -127,7 +130,7 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
     );
     assert!(hub.deliver("push", &lost).starts_with("202 deferred to the next poll"));
 
-    // Pushed and taken back, and the hooks cross.
+    // A push is reverted, and the two webhooks arrive out of order.
     let wrong = hub.commit("topic", "Wrong", &[]);
     hub.deliver("push", &wrong);
     let worse = hub.commit("topic", "Worse", &[]);
@@ -201,7 +204,7 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
     ];
     let hub = Hub::start(&site, &files, "--no-hook --poll 1s");
     assert!(hub.state.lock().hook.is_null());
-    // Its name is anybody's from now on.
+    // Rename the repository. Anyone could then register the old name.
     hub.state.lock().name = "acme/shop".to_owned();
     let commit = hub.commit("topic", "Found", &[])["after"].as_str().unwrap().to_owned();
     hub.status(&site, &commit, "ci.yml (push)", "success");
@@ -261,7 +264,7 @@ fn a_forge_that_falters_is_asked_again_when_it_says_and_a_retry_is_told_anew() {
     let asked = hub.state.lock().asked.clone();
     assert!(asked[..3].windows(2).all(|it| it[1] - it[0] >= Duration::from_secs(1)), "{asked:?}");
     let [run] = &site.runs()[..] else { panic!("imports are not kept") };
-    // Whatever it comes to on a new branch, the commit keeps the status of the default one.
+    // A run of the same commit on a new branch does not replace the status from the default branch.
     hub.git(&["branch", "copy", "main"]);
     let copy = json!({"ref": "refs/heads/copy", "before": "0".repeat(40), "after": commit, "pusher": {}, "repository": hub.repository()});
     hub.deliver("push", &copy);
@@ -333,7 +336,8 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
         [0, 1].map(|at| pulls[at]["pull_request"]["head"]["sha"].as_str().unwrap().to_owned());
     tell(&pulls[1]);
     hub.status(&site, &never, "ci.yml (pull_request)", "success");
-    // The merges are still those with `main`. One comes after its import has given up, the other one never.
+    // Both merge refs are still based on `main`. The first is updated after its import has failed,
+    // and the second is never updated.
     hub.state.lock().trap = Some(("/pulls/1 ", true));
     for (at, it) in pulls.iter_mut().enumerate() {
         (it["action"], it["changes"]) =
@@ -343,7 +347,7 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
         hub.state.lock().pulls[at] = it["pull_request"].clone();
         tell(it);
     }
-    // What is told of it next says nothing of the move.
+    // The next webhook for this pull request does not mention the change of base branch.
     (pulls[1]["action"], pulls[1]["changes"]) = ("reopened".into(), json!(null));
     tell(&pulls[1]);
     site.until("the forge to be asked why", || *hub.holds.borrow());
@@ -359,7 +363,8 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
         site.event(|it| it["number"] == 6 && (it["state"] == "failed" || it["state"] == "done"));
     assert!(last["notes"].to_string().contains("has merge conflicts"), "{last}");
 
-    // It goes back, and somebody has the first move tried again.
+    // The pull request is retargeted back to `main`, and a user then retries the event of the first
+    // retargeting.
     (pulls[1]["action"], pulls[1]["changes"]) =
         ("edited".into(), json!({"base": {"ref": {"from": "release"}}}));
     pulls[1]["pull_request"]["base"] =
@@ -395,7 +400,7 @@ fn no_status_outlives_the_base_that_it_is_of_whatever_becomes_of_the_move() {
     let mut pull = hub.pull(1, ID, "Moved", &[("code", "")]);
     pull["pull_request"]["base"]["sha"] = hub.git(&["rev-parse", "refs/heads/main"]).into();
     let commit = pull["pull_request"]["head"]["sha"].as_str().unwrap().to_owned();
-    // Answers the number of its event, if it is one.
+    // Delivers a pull request webhook. Returns the event's number, or 0 if no event was created.
     let mut tell = |action: &str, by: &str| {
         let is_open = action != "closed";
         (pull["action"], pull["sender"]["login"]) = (action.into(), by.into());
@@ -424,7 +429,7 @@ fn no_status_outlives_the_base_that_it_is_of_whatever_becomes_of_the_move() {
     }
     assert_eq!(runs_of(tell("edited", "helper")), 1, "also where the farm's own user moves it");
 
-    // It is closed before the move has had its turn.
+    // The pull request is closed before its retargeting event is processed.
     hub.state.lock().git_says = Some(502);
     let moved = tell("edited", "ada");
     site.event(|it| it["number"] == moved && it["state"] != "waits");

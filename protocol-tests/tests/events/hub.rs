@@ -1,4 +1,5 @@
-//! A stand-in for GitHub, after its REST API's description, with a real repository behind it: `acme/web`.
+//! A fake GitHub that follows GitHub's REST API documentation and serves one real Git repository,
+//! `acme/web`.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -26,7 +27,8 @@ pub(super) struct Hub {
     pub(super) url: String,
     dir: PathBuf,
     pub(super) state: Mutex<State>,
-    /// Whether a call is being held.
+    /// Whether `State::trap` is currently blocking a request. Set it to false to release the
+    /// request.
     pub(super) holds: watch::Sender<bool>,
 }
 
@@ -38,23 +40,25 @@ pub(super) struct State {
     pub(super) releases: Vec<Value>,
     /// The number of requests for the list of releases.
     pub(super) release_requests: u32,
-    /// In the order in which they came, each with its `sha`.
+    /// Commit statuses in arrival order, each with an added `sha` field.
     pub(super) statuses: Vec<Value>,
-    /// The next call that has this in its method, path or body is held: before it is done, or after.
+    /// Blocks the next request whose method, path or body contains this text. The flag is true to
+    /// block after handling the request, and false to block before.
     pub(super) trap: Option<(&'static str, bool)>,
-    /// Of statuses only those of this commit are.
+    /// A commit SHA. Status requests for any other commit do not trigger `trap`.
     pub(super) trapped: String,
-    /// So many statuses are refused, each with `Retry-After: 1`; and when all were asked for.
+    /// Number of upcoming status requests to reject with `Retry-After: 1`.
     pub(super) limited: u32,
     pub(super) asked: Vec<std::time::Instant>,
-    /// So many fetches by git fail.
+    /// Number of upcoming Git fetches that fail.
     pub(super) git_fails: u32,
-    /// All that speaks git is answered with this status.
+    /// If set, every Git protocol request gets this HTTP status.
     pub(super) git_says: Option<u16>,
 }
 
 impl Hub {
-    /// With a first commit of these files on `main`, and added to the farm as project `web`; `more`: for that.
+    /// Starts the server, commits `files` to `main`, and adds the repository to the farm as the
+    /// project `web`. `more` holds extra arguments for `stead project add`.
     pub(super) fn start(site: &Site, files: &[(&str, &str)], more: &str) -> Arc<Self> {
         let dir = site.farm.farm().dir().join("hub");
         std::fs::create_dir(&dir).unwrap();
@@ -89,8 +93,10 @@ impl Hub {
         command
     }
 
-    /// On a branch, which begins at `main` if it is new; `refs/pull/N/head` does as one. A name without `/` that ends
-    /// in `.yml` is a workflow's. Answers the payload of its hook, which is not sent.
+    /// Commits `files` to a branch or to a ref such as `refs/pull/N/head`. A new ref starts at
+    /// `main`. Returns the push webhook's payload without sending it.
+    ///
+    /// A file name that ends in `.yml` and contains no `/` is written to `.github/workflows`.
     pub(super) fn commit(&self, branch: &str, message: &str, files: &[(&str, &str)]) -> Value {
         let git_ref = if branch.starts_with("refs/") {
             branch.to_owned()
@@ -132,15 +138,15 @@ impl Hub {
         self.git(&["tag", tag, String::from_utf8(out.stdout).unwrap().trim()]);
     }
 
-    /// With its hook; answers the commit.
+    /// Commits `files`, delivers the push webhook, and returns the commit's SHA.
     pub(super) fn push(&self, branch: &str, message: &str, files: &[(&str, &str)]) -> String {
         let payload = self.commit(branch, message, files);
         assert!(self.deliver("push", &payload).starts_with("202 event"));
         payload["after"].as_str().unwrap().to_owned()
     }
 
-    /// Opens a pull request, or adds a commit to it, and merges that as GitHub does. `from`: the number of the
-    /// repository. Answers the payload of its hook, which is not sent.
+    /// Opens a pull request or adds a commit to it, and updates the merge ref as GitHub does.
+    /// `from` is the ID of the source repository. Returns the webhook's payload without sending it.
     pub(super) fn pull(
         &self,
         number: u64,
@@ -166,7 +172,7 @@ impl Hub {
         payload
     }
 
-    /// Status and text of the answer.
+    /// Sends a signed webhook to the farm, and returns the response's status code and body.
     pub(super) fn deliver(&self, kind: &str, payload: &Value) -> String {
         let config = self.state.lock().hook["config"].clone();
         let (url, project) = config["url"].as_str().unwrap().split_once("/hooks/").unwrap();
@@ -185,14 +191,15 @@ impl Hub {
         format!("{} {}", got.status().as_u16(), got.body().trim())
     }
 
-    /// All of this commit whose context has these words, oldest first.
+    /// Returns the statuses of `commit` whose context contains `context`, oldest first.
     pub(super) fn statuses(&self, commit: &str, context: &str) -> Vec<Value> {
         let all = self.state.lock().statuses.clone().into_iter();
         all.filter(|it| it["sha"] == commit && it["context"].as_str().unwrap().contains(context))
             .collect()
     }
 
-    /// The last one, once it is in this state.
+    /// Waits until the latest status for `commit` and `context` is in `state`, and returns that
+    /// status.
     pub(super) fn status(&self, site: &Site, commit: &str, context: &str, state: &str) -> Value {
         let mut last = None;
         site.until(&format!("{state} for {context} of {commit}"), || {
@@ -261,7 +268,7 @@ impl Hub {
         answer(200, "application/json", said.to_string())
     }
 
-    /// Version 2 of git's protocol, over HTTP.
+    /// Serves a fetch with version 2 of Git's HTTP protocol.
     fn upload_pack(&self, call: &Request<Bytes>) -> Response<Bytes> {
         if let Some(status) = self.state.lock().git_says {
             return answer(status, "text/plain", "");

@@ -1,5 +1,7 @@
-//! Many runs, many jobs, long logs. At full size, with a release build on an idle machine, they are held to their budgets:
-//! `STEADING_RUNS=10000 STEADING_JOBS=1000 STEADING_PROGRAM=$PWD/target/release/stead`. Each run prints a MB.
+//! Tests log search and the web UI with many runs, many jobs and long logs. Each run prints 1 MB.
+//!
+//! Latency budgets are enforced only at full size, which needs a release build and an idle machine:
+//! `STEADING_RUNS=10000 STEADING_JOBS=1000 STEADING_PROGRAM=$PWD/target/release/stead`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -12,7 +14,8 @@ use super::page::sign_in;
 use super::{Site, size};
 use crate::bridges::objects;
 
-/// Lines with words of their own, some of which every run has; and one at its end that only this run has.
+/// A workflow that prints many distinct lines with some words common to all runs. The last line is
+/// unique to the run.
 const PRINTS: &str = r#"
 on: push
 jobs:
@@ -36,7 +39,7 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
-                // The last place among the kept ones is the large run's.
+                // Leave one place within the run retention limit for the large run.
                 while next.fetch_add(1, Ordering::Relaxed) < runs - 1 {
                     let run =
                         site.say(&format!("submit --project web --ref other {}", dir.display()));
@@ -98,7 +101,8 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
             (runs >= 10_000).then(wait_until_idle);
             browser.leave(|it| {
                 it.call("Page.navigate", json!({"url": format!("{}{path}", site.front.url)}));
-                // To ask a hundred times a second whether it is there would keep it from coming.
+                // Wait until the machine is idle, because polling the browser 100 times per second
+                // would delay rendering.
                 (runs >= 10_000).then(wait_until_idle);
             });
             browser.wait_until("window.seenMs");
@@ -142,7 +146,7 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
         site.farm.most_memory(0) >> 20
     );
 
-    // A leader without indexes finds the same.
+    // A leader without search indexes returns the same results.
     site.farm.kill_9(0);
     std::fs::remove_dir_all(&indexes).unwrap();
     std::fs::write(&indexes, "no folder").unwrap();

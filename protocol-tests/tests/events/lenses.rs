@@ -1,4 +1,5 @@
-//! Why a run was slow, where it broke and what was shared, as the page shows it. `STEADING_WRITE=1` writes the pictures.
+//! Tests the web UI views that show why a run was slow, where it failed and which steps were
+//! reused. `STEADING_WRITE=1` writes the screenshots.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -182,7 +183,7 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     browser.wait_for_text("Failing since run-3");
     check(&mut browser, "tests", &["web", "Tests", "Failed", "Flaky", "Slowest"]);
     browser.follow("Search");
-    // The browser heeds `autofocus` when it next draws, which may be after the page is loaded.
+    // The browser applies `autofocus` on its next paint, which may come after the page has loaded.
     browser.wait_until("document.activeElement.name == 'q'");
     browser.value("document.querySelector('[name=q]').value = 'connection reset'");
     browser.leave(|it| it.press("Enter"));
@@ -192,7 +193,7 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     browser.wait_until("document.querySelector('.marked').innerText.includes('was reset')");
 }
 
-/// Ends the `sleep` of so many seconds; whether there was one.
+/// Terminates the `sleep` process whose argument is `nap`. Returns whether such a process existed.
 fn end(nap: &str) -> bool {
     let is_it = |pid: &i32| {
         std::fs::read(format!("/proc/{pid}/cmdline"))

@@ -1,5 +1,8 @@
-//! The farm as a CI server: of a real Gitea (`gitea`), and of a stand-in for GitHub (`hub`) with that one's real
-//! payloads (`payloads`); with leaders that die (`deaths`); and its page, in a real browser.
+//! Tests the farm as a CI server that receives repository events and reports commit statuses.
+//!
+//! The tests use a real Gitea (`gitea`) or a fake GitHub (`fake_github`), including GitHub's real
+//! example payloads (`github_payloads`). They also cover leader crashes (`leader_crashes`) and the
+//! web UI in a real browser (`web_ui`).
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod deaths;
@@ -29,7 +32,7 @@ use crate::STEAD;
 use crate::bridges::{objects, ok};
 use front::Front;
 
-/// A workflow with one job of one step.
+/// Returns a workflow with one job, which checks out the source and runs `script`.
 fn workflow(on: &str, script: &str) -> String {
     format!(
         "on: {on}\njobs:\n  it:\n    runs-on: ubuntu-latest\n    steps:\n      - uses: actions/checkout@v4\n      - run: {}\n",
@@ -37,12 +40,12 @@ fn workflow(on: &str, script: &str) -> String {
     )
 }
 
-/// What a variable says, for who wants a story at its full size.
+/// Reads a test's scale from an environment variable, with `usual` as the default.
 fn size(variable: &str, usual: u64) -> u64 {
     std::env::var(variable).map_or(usual, |text| text.parse().unwrap())
 }
 
-/// A farm with its page behind one address, and an agent.
+/// A farm with one agent, and a load balancer in front of the coordinators' web servers.
 struct Site {
     farm: Cluster,
     front: Arc<Front>,
@@ -53,9 +56,9 @@ impl Site {
         Self::in_doubt_for(coordinators, 0)
     }
 
-    /// `ms`: as the setting `status_in_doubt_ms`.
+    /// Starts a farm whose `status_in_doubt_ms` setting is `ms`.
     fn in_doubt_for(coordinators: usize, ms: u64) -> Self {
-        // A release build, for who measures.
+        // `STEADING_PROGRAM` selects another binary, such as a release build for measurements.
         let program = std::env::var("STEADING_PROGRAM").unwrap_or_else(|_| STEAD.to_owned());
         let (farm, front) = (Farm::new(&program), Front::start());
         std::fs::write(
@@ -75,7 +78,7 @@ impl Site {
         it
     }
 
-    /// Where a coordinator has its page since it last started.
+    /// Registers a coordinator's current web address, read from its log, with the load balancer.
     fn learn(&self, number: usize) {
         let log = self.farm.farm().log(&format!("c{number}"));
         let url = log.lines().rev().find_map(|line| line.strip_prefix("web UI on ")).unwrap();
@@ -88,23 +91,24 @@ impl Site {
         self.learn(number);
     }
 
-    /// What `stead` prints for these words, if it goes well.
+    /// Runs `stead` with space-separated arguments, asserts that it succeeds, and returns its
+    /// stdout.
     fn say(&self, words: &str) -> String {
         ok(&self.farm, &words.split(' ').collect::<Vec<_>>())
     }
 
-    /// Its exit code, and all that it prints.
+    /// Runs `stead` and returns its exit code and its combined stdout and stderr.
     fn attempt(&self, words: &str) -> (i32, String) {
         let out = self.farm.output(&words.split(' ').collect::<Vec<_>>());
         (out.status.code().unwrap(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
     }
 
-    /// Of the project `web`, newest first.
+    /// Returns the events of the project `web`, newest first.
     fn events(&self) -> Vec<Value> {
         objects(&self.farm, &["events", "--project", "web", "--json", "--limit", "500"])
     }
 
-    /// The newest that is so, once there is one.
+    /// Waits for an event that satisfies `predicate`, and returns the newest match.
     fn event(&self, is_so: impl Fn(&Value) -> bool) -> Value {
         let mut found = None;
         self.until("an event", || {
@@ -114,7 +118,7 @@ impl Site {
         found.unwrap()
     }
 
-    /// The newest of this commit, once it is in this state.
+    /// Waits until an event for `commit` is in `state`, and returns the newest match.
     fn event_of(&self, commit: &str, state: &str) -> Value {
         self.event(|it| it["commit"] == commit && it["state"] == state && it["kind"] != "")
     }
@@ -123,14 +127,14 @@ impl Site {
         objects(&self.farm, &["runs", "--json", "--limit", "1000"])
     }
 
-    /// The log of an event's first run, once that has ended.
+    /// Waits until the event's first run has finished, and returns that run's log.
     fn log_of(&self, event: &Value) -> String {
         let run = event["runs"][0].as_str().unwrap_or_else(|| panic!("{event}"));
         self.attempt(&format!("watch {run}"));
         self.say(&format!("logs {run}"))
     }
 
-    /// What gives the JSON of an address of the page.
+    /// Returns a function that fetches a web UI path as JSON.
     fn json(&self) -> impl Fn(&str) -> Value + use<> {
         let (url, token) =
             (self.front.url.clone(), format!("Bearer {}", self.say("web --token").trim()));
@@ -145,7 +149,8 @@ impl Site {
         }
     }
 
-    /// Submits a folder with this workflow to the project `web`, for `main`, and waits; answers the run's number.
+    /// Submits `workflow` and `files` to the project `web` on the ref `main`. Waits for the run to
+    /// finish and returns its number.
     fn run(&self, workflow: &str, files: &[(&str, &str)], more: &str) -> u64 {
         let dir = self.farm.farm().project("source", workflow, files);
         let (_, said) = self.attempt(
@@ -166,7 +171,7 @@ impl Site {
         );
     }
 
-    /// A script that waits until the gate of this name is opened.
+    /// Returns a shell command that blocks until the test calls `open` with the same name.
     fn gate(&self, name: &str) -> String {
         format!(
             "until [ -e {}/gate-{name} ]; do sleep 0.02; done",

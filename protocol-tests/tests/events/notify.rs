@@ -1,4 +1,4 @@
-//! Webhooks out.
+//! Tests outgoing webhook notifications about failed and recovered runs.
 
 use aws_lc_rs::hmac;
 use base64::Engine as _;
@@ -14,7 +14,7 @@ use super::{Site, workflow};
 struct Receiver {
     url: String,
     status: Mutex<u16>,
-    /// Each with its answer.
+    /// The requests received, each with the status code of the response.
     got: Mutex<Vec<(Request<Bytes>, u16)>>,
 }
 
@@ -35,11 +35,11 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
     site.say("project add web");
     let secret = site.say(&format!("notify add chat {}/hush --project web --ref ma*", it.url));
     site.say(&format!(r#"notify add pager {}/gone --project web --on failure --body {{"summary":["{{{{end}}}}:{{{{job}}}}{{{{no}}}}"]}}"#, it.url));
-    // A run in which no job ran puts nothing right.
+    // A run in which no job ran does not count as a recovery.
     let idle = |it: String| if it.contains("idle") { it + "    if: false\n" } else { it };
     let runs = ["true", "false", "idle", "true", "true"]
         .map(|script| site.run(&idle(workflow("push", script)), &[], ""));
-    // Nor does an older one that passes at last.
+    // A successful retry of an older run does not count as a recovery either.
     let old = site.run(&workflow("push", "test $GITHUB_RUN_ATTEMPT = 2"), &[], "");
     let last = site.run(&workflow("push", "false"), &[], "");
     site.say(&format!("retry {old}"));
@@ -102,7 +102,7 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
         "{all}"
     );
 
-    // Who is no admin sends only to what the operator lists.
+    // A non-admin can send notifications only to the hosts in the `notify_hosts` setting.
     let token = site.farm.token(&["--role", "client", "--name", "ada"]);
     let as_ada = |words: &str| {
         site.farm.farm().stead(&Vec::from_iter(words.split(' ').chain(["--context", "ada.json"])))

@@ -44,7 +44,7 @@ fi
 const DEPLOY: &str = "{workflow_dispatch: {inputs: {region: {description: Target region, type: choice, options: [north, south]}, \
                       reason: {description: Recorded in the log}}}, schedule: [cron: '0 3 29 2 *']}";
 
-/// Signs in as its link says.
+/// Signs in as the admin with the link that `stead web` prints.
 pub(super) fn sign_in(site: &Site, browser: &mut Browser) {
     browser.open(site.say("web").trim());
     browser.follow("Sign in as root");
@@ -72,7 +72,7 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     check(&mut browser, "", &["Sign in"]);
     browser.open(site.say("web /runs/5/failure").trim());
     check(&mut browser, "sign-in", &["Sign in"]);
-    // By the keyboard alone.
+    // Sign in with the keyboard only.
     browser.wait_until("document.activeElement.matches('button')");
     browser.leave(|it| it.press("Enter"));
     browser.wait_until(ON_SCREEN);
@@ -120,7 +120,8 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     check(&mut browser, "runs", &["web", "Runs"]);
     browser.follow("Deploy");
     browser.follow("Cancel run");
-    // Its job goes on, and no button has come under the pointer.
+    // The `always()` job keeps running. The force-cancel button must stay hidden, so that a double
+    // click cannot hit it.
     assert_eq!(browser.value("document.querySelector('#force button').checkVisibility()"), false);
     browser.value("document.querySelector('.top summary').focus()");
     browser.press("Enter");
@@ -136,17 +137,19 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     browser.wait_for_text("stead web");
 }
 
-/// Where the time went, milliseconds since the click.
+/// JavaScript that lists the navigation and paint timings, in milliseconds since the click.
 const PARTS: &str = "(it => ['fetchStart', 'responseStart', 'responseEnd', 'domInteractive'].map(name => name + ' ' + Math.round(it[name]))
     .concat(performance.getEntriesByType('paint').map(it => it.name + ' ' + Math.round(it.startTime))).join(', '))(performance.getEntriesByType('navigation')[0])";
 
-/// When the first frame had been turned into pixels, here without a graphics card.
+/// JavaScript that returns the time of the first contentful paint. The test browser renders without
+/// a GPU.
 const PAINTED_MS: &str = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime";
 
-/// Whether the failing line is.
+/// JavaScript that tests whether the failing log line is inside the viewport.
 const ON_SCREEN: &str = "(it => it && it.top >= 0 && it.bottom <= innerHeight)(document.querySelector('.failing')?.getBoundingClientRect())";
 
-/// The view as who cannot see it has it, on a wide screen and a narrow one; and its pictures, if it has a name.
+/// Checks the current page's accessibility tree and headings, and its layout on a wide and a narrow
+/// screen. Also takes screenshots unless `name` is empty.
 pub(super) fn check(browser: &mut Browser, name: &str, headings: &[&str]) {
     const NAMED: [&str; 9] = [
         "link",
@@ -214,7 +217,7 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
     sign_in(&site, &mut browser);
     let commit = hub.push("main", "A long story", &[]);
     let link = hub.status(&site, &commit, "ci.yml", "failure")["target_url"].clone();
-    // The frame that has it, from where the navigation began.
+    // Record the time from the start of navigation to the first frame that shows the failing line.
     let source = format!(
         "(function look() {{ requestAnimationFrame(() => {ON_SCREEN} ? setTimeout(() => window.seenMs = performance.now()) : look()) }})()"
     );
@@ -224,7 +227,8 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
         browser.open(&format!("{}/commit/{commit}", hub.url.replace("127.0.0.1", "localhost")));
         (megabytes >= 100).then(wait_until_idle);
         browser.click("Details", 0);
-        // To ask a hundred times a second whether it is there would keep it from coming.
+        // Wait until the machine is idle, because polling the browser 100 times per second would
+        // delay rendering.
         (megabytes >= 100).then(wait_until_idle);
         browser.wait_until("window.seenMs");
         browser.wait_until(PAINTED_MS);
@@ -246,7 +250,7 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
     );
     painted.sort_by(f64::total_cmp);
     assert!(megabytes < 100 || times.iter().all(|ms| *ms <= 200.0) && painted[2] <= 200.0);
-    // More lines come around it, and it stays where it is.
+    // The failing line stays in view while the surrounding lines load.
     browser.wait_until("document.querySelectorAll('.log samp').length == 240");
     assert_eq!(browser.value(ON_SCREEN), true);
 
@@ -264,7 +268,8 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
     browser.leave(|it| it.press("f"));
     browser.wait_until(ON_SCREEN);
 
-    // Who clicks while nobody leads gets there as well, without another click.
+    // A page opened while there is no leader reaches the failing line by itself once a leader is
+    // elected.
     let [one, other] = [1, 2].map(|it| (follower + it) % 3);
     site.farm.kill_9(one);
     site.farm.kill_9(other);
@@ -281,7 +286,7 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     let script = format!("echo before; {}; echo after; {}", site.gate("one"), site.gate("two"));
     let ci = workflow("push", &script) + "        name: Test\n    name: test\n";
     let hub = Hub::start(&site, &[("ci.yml", &ci)], "");
-    // The page is the leader's own, for as long as that lives.
+    // Order the replicas so that the leader serves the page until the leader is killed.
     let leader = site.farm.leader();
     let all = std::mem::take(&mut *site.front.replicas.lock());
     site.front
@@ -299,7 +304,7 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     browser.open(job.as_str().unwrap());
     browser
         .wait_until("[...document.querySelectorAll('samp')].some(it => it.innerText == 'before')");
-    // All that is ever shown, but for the clocks.
+    // Record every distinct state of the page, ignoring elapsed times.
     browser.value(
         "window.shown = new Set(); const note = () => { const all = document.body.cloneNode(true);
            all.querySelectorAll('.took').forEach(it => it.remove()); shown.add(all.innerHTML) };

@@ -1,4 +1,5 @@
-//! What the filter `paths` sees. From GitHub's "Workflow syntax", "Git diff comparisons".
+//! Tests which changed files the `paths` filter sees. The expectations come from "Git diff
+//! comparisons" in GitHub's "Workflow syntax".
 
 use serde_json::{Value, json};
 
@@ -107,7 +108,8 @@ fn a_branch_that_is_pushed_with_main_does_not_put_right_what_fails_there() {
     hub.status(&site, commit, "a.yml", "failure");
     site.open("topic");
     site.log_of(&site.event(|it| it["ref"] == "refs/heads/topic" && it["state"] == "done"));
-    // Statuses are told in order.
+    // Statuses are reported in order, so once the later commit has its status, the earlier commit's
+    // status is final.
     hub.status(&site, &hub.push("main", "Later", &[]), "a.yml", "failure");
     hub.status(&site, commit, "a.yml", "failure");
 }

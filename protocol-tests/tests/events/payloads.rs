@@ -1,5 +1,7 @@
-//! GitHub's own examples of its hooks, through the door. STEADING_WEBHOOKS names `api.github.com/index.json` of
-//! the npm package `@octokit/webhooks-examples`.
+//! Sends GitHub's official example webhook payloads to the coordinator's web server.
+//!
+//! `STEADING_WEBHOOKS` is the path of `api.github.com/index.json` in the npm package
+//! `@octokit/webhooks-examples`.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +11,10 @@ use super::hub::{Hub, ID};
 use super::{Site, workflow};
 use crate::bridges::tool;
 
-/// The kinds that start something.
+/// The event types that can start runs.
 const KINDS: [&str; 4] = ["push", "pull_request", "release", "merge_group"];
 
-/// Of those that start nothing, the ones that say why.
+/// The event types that are rejected with an explanation, because they carry untrusted input.
 const OF_STRANGERS: [&str; 7] = [
     "issue_comment",
     "workflow_run",
@@ -36,7 +38,7 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
         )],
         "",
     );
-    // Their commits are nowhere.
+    // Stop the agents, because the commits in the examples do not exist and cannot be imported.
     site.farm.agents().clear();
     let (mut seen, mut number) = (BTreeMap::<String, u32>::new(), 0);
     for (kind, example) in kinds.iter().flat_map(|it| {
@@ -121,7 +123,8 @@ fn check(event: &Value, kind: &str, payload: &Value) {
     assert_eq!(got, (&kind.into(), &git_ref, &commit, &payload["sender"]["login"], is_forks));
 }
 
-/// Of the project's repository, and of a head of its own. `is_new`: made just now.
+/// Rewrites an example so that it refers to the project's repository and to a unique ref or pull
+/// request. If `is_new` is true, its timestamps are set to the current time.
 fn as_ours(example: &Value, number: u64, is_new: bool) -> Value {
     let id = format!("\"id\":{},", example["repository"]["id"]);
     let mut it: Value =

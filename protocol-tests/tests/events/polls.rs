@@ -1,4 +1,4 @@
-//! Events that a poll finds because their webhook was lost.
+//! Tests that polling the forge finds events whose webhooks were lost.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! What strangers write never runs: with the page's policy, and without it.
+//! Tests that untrusted text cannot inject scripts or HTML into the web UI (XSS), with or without
+//! the Content-Security-Policy.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +12,7 @@ use super::front::Front;
 use super::hub::Hub;
 use super::page::sign_in;
 
-/// Each asks for `M`, if a browser takes it for HTML.
+/// HTML snippets that each request the URL `M` if a browser interprets them as markup.
 const MARKING: [&str; 10] = [
     "<script>fetch('M')</script>",
     "<script src=M></script>",
@@ -25,7 +26,7 @@ const MARKING: [&str; 10] = [
     "<object data=M></object>",
 ];
 
-/// Where a text may stand, and what ends that place.
+/// HTML contexts in which text can appear, each with the sequence that breaks out of that context.
 const PLACES: [(&str, &str); 5] = [
     ("<p>{}</p>", ""),
     ("<p title=\"{}\"></p>", "\">"),
@@ -34,7 +35,8 @@ const PLACES: [(&str, &str); 5] = [
     ("<!--{}-->", "-->"),
 ];
 
-/// What of a page could run, or ask for something, besides its own style and two files.
+/// JavaScript that lists the page's elements that could run code or load a resource, except for the
+/// web UI's own style element and two static files.
 const ACTIVE: &str = "[...document.querySelectorAll('*')].filter(it => !it.matches('head > [src^=\"/files/\"], head > [href^=\"/files/\"], head > style:only-of-type')
     && (it.matches('script, img, svg:not(.ours), iframe, link, style, object, [style]') || [...it.attributes].some(it => it.name.startsWith('on'))
     || it.href && !new URL(it.getAttribute('href'), location).href.startsWith('http://127.0.0.1'))).map(it => it.outerHTML)";
@@ -50,7 +52,8 @@ fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
     });
     let (places, texts): (Vec<&str>, Vec<String>) = all.unzip();
 
-    // At an address of its own, so that none of these marks counts below.
+    // Control: unescaped, every snippet fires. A separate server keeps these requests from counting
+    // in the checks below.
     let bare = Front::start();
     *bare.bare.lock() =
         places.iter().zip(&texts).map(|(place, text)| place.replace("{}", text)).collect();
@@ -73,7 +76,7 @@ fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
         hub.deliver("pull_request", &pull);
     }
     sign_in(&site, &mut browser);
-    // Each with how many of the texts it shows at least.
+    // Each path is paired with the minimum number of snippets that its page must display.
     let mut views = Vec::from(
         [
             ("/", 1),
@@ -104,7 +107,7 @@ fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
             let shown = texts.iter().filter(|text| shown.as_str().unwrap().contains(*text)).count();
             assert!(shown >= *count, "{path} shows {shown}");
             let active = browser.value(ACTIVE);
-            // The browser dresses plain text itself.
+            // The browser adds its own markup when it displays plain text.
             assert!(
                 active == json!([])
                     || path.ends_with("raw")
@@ -114,14 +117,15 @@ fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
             assert_eq!(site.front.marks.lock().len(), 0, "{path}");
         }
     }
-    // The policy by itself: what gets into the page all the same does not run.
+    // Test the policy alone: markup that does get injected into the page must not run.
     site.front.strips_policy.store(false, Ordering::SeqCst);
     browser.open(&site.front.url);
     browser.value("addEventListener('securitypolicyviolation', () => window.refused = true); main.innerHTML = '<img src=none onerror=window.ran=true>'");
     browser.wait_until("window.refused && !window.ran");
 }
 
-/// With the texts as names of jobs and steps, in inputs, a log, annotations and a summary.
+/// Returns a workflow that uses `texts` as job and step names, and in inputs, a log, annotations
+/// and a summary.
 fn workflow(texts: &[String]) -> Value {
     let script = "cat texts; while read -r it; do echo \"::group::$it\"; printf '\\033[31m%s\\033[0m\\n' \"$it\"; \
                   echo \"::warning title=$it,file=$it::$it\"; printf '%s\\n\\nin %s\\n\\n[a](<%s>)\\n\\n```%s\\n```\\n' \"$it\" \"$it\" \"$it\" \"$it\" >>$GITHUB_STEP_SUMMARY; \

@@ -1,4 +1,5 @@
-//! Tests of those who use the farm: dealt to legs by their times, and told apart by their history.
+//! Tests the features for users' test suites: splitting tests across matrix jobs by duration, and
+//! detecting flaky tests from their history.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,8 @@ use serde_json::Value;
 
 use super::{Site, workflow};
 
-/// Each leg reports the times of `times` for its tests, and prints their sum.
+/// A workflow in which each matrix job reports its tests' durations, read from the file `times`,
+/// and prints their sum.
 const SPLIT: &str = r#"
 on: push
 jobs:
@@ -29,7 +31,8 @@ jobs:
 #[test]
 fn two_thousand_tests_are_dealt_to_four_legs_evenly_and_each_to_one_whatever_ends_meanwhile() {
     let site = Site::start(1);
-    // A few take most of the time; every fourth one is slow, so that dealing in turn does badly.
+    // A few tests take most of the time. Every fourth test is slow, so a round-robin split is
+    // unbalanced.
     let times = |slow: u32| {
         (0..2_000_u32)
             .map(|it| {

@@ -1,4 +1,5 @@
-//! Identity tokens of jobs, read as a cloud reads them: by what was published, with code of its own.
+//! Tests the OIDC identity tokens that the farm issues to jobs. The tests verify each token as a
+//! cloud provider would: with the published keys and an independent implementation.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod way_in;
@@ -18,7 +19,8 @@ use crate::STEAD;
 
 const ISSUER: &str = "https://farm.example/ci";
 
-/// Asks as GitHub's documentation has it, keeps the answer for the test, and is careless with it.
+/// A workflow that requests a token as GitHub documents, saves the response for the test, and
+/// prints both tokens to check that they are masked.
 const ASKS: &str = r#"on: [push, pull_request]
 permissions: {id-token: write}
 jobs:
@@ -40,7 +42,8 @@ fn only_a_run_that_is_vouched_for_gets_a_token_that_a_cloud_takes_for_mains() {
     let source = source(&farm);
     let ask = |more: &[&str]| ask(&farm, &source, more);
 
-    // Anybody can say `--ref main`, and call their remote what they like.
+    // An unverified run gets no ref or repository claims, because any submitter can choose `--ref`
+    // and the remote's name.
     let (answer, log) = ask(&["--ref", "main"]);
     well(&farm.output(&["project", "set", "default", "--repository", "acme/web"]));
     for answer in [&answer, &ask(&["--ref", "main"]).0] {
@@ -79,7 +82,8 @@ fn only_a_run_that_is_vouched_for_gets_a_token_that_a_cloud_takes_for_mains() {
     let (_, claims) = verified(&farm, &vouched(&["--ref", "topic"]));
     assert_eq!(claims["sub"], "repo:acme/web:ref:refs/heads/topic");
 
-    // A fork's run gets no identity, whoever vouches; with an environment its job would not begin.
+    // A fork's run gets no token, even if the run is verified. Remove the environment first,
+    // because it would keep the job from starting.
     let file = source.join(".steading/pipelines/main.yml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(file, text.replace("    environment: live\n", "")).unwrap();
@@ -102,7 +106,8 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
     let signer = |farm: &Cluster, source: &Path| verified(farm, &ask(farm, source, &[]).0).0;
     let first = signer(&farm, &source);
 
-    // The next key is out a day before it signs. Who joined later than the first was made has it.
+    // A new key is published one day before it starts signing. Coordinators that joined after the
+    // first key was created can also sign with the first key.
     let rotated = farm.stead(&["keys", "rotate", "site", "--json"]);
     assert_eq!(rotated, farm.stead(&["keys", "list", "--json"]));
     assert_eq!(published(&farm).len(), 2);
@@ -138,7 +143,7 @@ fn with_issuer(mut farm: Cluster) -> Cluster {
     farm
 }
 
-/// A clean checkout of `acme/web` whose job asks for a token.
+/// Creates a clean checkout of `acme/web` with a workflow that requests a token.
 fn source(farm: &Cluster) -> PathBuf {
     let farm = farm.farm();
     farm.shared_file("answer");
@@ -154,7 +159,7 @@ fn source(farm: &Cluster) -> PathBuf {
     dir
 }
 
-/// What the job was answered, and its log.
+/// Runs the workflow and returns the response to the job's token request, and the run's log.
 fn ask(farm: &Cluster, source: &Path, more: &[&str]) -> (Value, String) {
     let source = source.display().to_string();
     let words = [&["submit", &source, "--wait", "--verbose"], more].concat();
@@ -165,7 +170,7 @@ fn ask(farm: &Cluster, source: &Path, more: &[&str]) -> (Value, String) {
     (json(farm, "answer"), log)
 }
 
-/// The key's name and the claims, if a published key signed them.
+/// Verifies a token's signature against the published keys, and returns the key ID and the claims.
 fn verified(farm: &Cluster, answer: &Value) -> (Value, Value) {
     let token = answer["value"].as_str().unwrap_or_else(|| panic!("{answer}"));
     let parts: Vec<Vec<u8>> = token.split('.').map(|part| BASE64.decode(part).unwrap()).collect();
@@ -189,12 +194,12 @@ fn json(farm: &Cluster, file: &str) -> Value {
     serde_json::from_slice(&std::fs::read(farm.farm().dir().join(file)).unwrap()).unwrap()
 }
 
-/// All that a command said.
+/// Returns a command's combined stdout and stderr.
 fn said(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
-/// The same of one that has to end well.
+/// Asserts that a command succeeded, and returns its combined stdout and stderr.
 #[track_caller]
 fn well(output: &Output) -> String {
     assert!(output.status.success(), "{}", said(output));

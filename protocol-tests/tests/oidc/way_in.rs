@@ -1,4 +1,5 @@
-//! Jobs of another CI system, which have its tokens and no key.
+//! Tests that jobs of another CI system can authenticate to the farm with that system's OIDC
+//! tokens, without a stored key.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -36,7 +37,7 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     let audience = format!("steading:{pin}");
     let good = || system.token(&audience, json!({}));
 
-    // Beside the member who has the name, and beside each other.
+    // Token logins coexist with each other and with a regular client of the same name.
     let token = farm.token(&["--role", "client", "--name", "ci"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoints()];
     well(&farm.farm().stead(&[&login[..], &["--context", "ci.json"]].concat()));
@@ -61,7 +62,7 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     assert!(elsewhere.contains("not a coordinator of this farm"), "{elsewhere}");
     it_lasts_a_quarter_of_an_hour_and_is_not_renewed(&farm, &pin, good());
 
-    // The system has changed its key.
+    // The issuer rotates its key.
     std::fs::write(farm.farm().dir().join("jwks"), other_key.jwks().to_string()).unwrap();
     let refreshed = farm.stead(&["issuer", "refresh", &system.url, "--keys", "jwks", "--json"]);
     assert_eq!(refreshed.trim(), json!({"url": system.url, "key_ids": ["1"]}).to_string());
@@ -76,7 +77,8 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     let removed = farm.stead(&["issuer", "remove", "ci", "--json"]);
     assert_eq!(removed.trim(), json!({"name": "ci", "done": "removed"}).to_string());
     (0..11).for_each(|_| assert!(said(&with(good())).contains(REFUSED)));
-    // However often its neighbours on the runner fail, a job with a good token gets in.
+    // A job with a valid token is accepted however often other jobs on the same runner have failed
+    // to authenticate.
     system.add_to(&farm, &[]);
     well(&with(system.token(&audience, json!({}))));
 }
@@ -146,20 +148,21 @@ fn it_lasts_a_quarter_of_an_hour_and_is_not_renewed(farm: &Cluster, pin: &str, t
     });
 }
 
-/// `stead` in a job of the other system.
+/// Returns a `stead` command with the environment that a job of the external CI system would have.
 fn job(farm: &Cluster, pin: &str, words: &[&str]) -> Command {
     let mut command = farm.farm().command("client", farm.farm().program(), words);
     command.env("STEADING_COORDINATOR", farm.endpoints()).env("STEADING_PIN", pin);
     command
 }
 
-/// A CI system: it publishes its key, and gives tokens to the jobs of repository 7.
+/// A fake external CI system that publishes its signing key and issues tokens to the jobs of
+/// repository 7.
 #[derive(Clone)]
 struct System {
     url: String,
     key: Arc<KeyPair>,
     given: Arc<AtomicUsize>,
-    /// The system no longer publishes its key.
+    /// Whether the system has stopped publishing its key.
     is_withdrawn: Arc<AtomicBool>,
 }
 
@@ -170,12 +173,13 @@ impl System {
         let key = Arc::new(KeyPair::generate(KeySize::Rsa2048).unwrap());
         let system = Self { url, key, given: Arc::default(), is_withdrawn: Arc::default() };
         let serves = system.clone();
-        // Ends with the test's process.
+        // The thread runs until the test process exits.
         std::thread::spawn(move || listener.incoming().for_each(|it| serves.answer(&it.unwrap())));
         system
     }
 
-    /// Lets its jobs in as `ci`. The farm's pin.
+    /// Registers this system as an issuer whose jobs authenticate as `ci`. Returns the farm's
+    /// certificate pin.
     fn add_to(&self, farm: &Cluster, more: &[&str]) -> String {
         let add = ["issuer", "add", "ci", "--url", &self.url, "--claim", "repository_id=7"];
         let added = well(&farm.output(&[&add[..], more].concat()));
@@ -204,12 +208,13 @@ impl System {
     }
 
     fn jwks(&self) -> Value {
-        // PKCS #1, of 2,048 bits: two headers and a zero stand before the modulus.
+        // In the PKCS #1 encoding of a 2,048-bit key, two DER headers and a zero byte precede the
+        // modulus.
         let modulus = &self.key.public_key().as_ref()[9..265];
         json!({"keys": [{"kty": "RSA", "kid": "1", "n": BASE64.encode(modulus), "e": "AQAB"}]})
     }
 
-    /// `other`: claims that replace the usual ones.
+    /// Returns a signed token. The claims in `other` override the defaults.
     fn token(&self, audience: &str, other: Value) -> String {
         let mut claims =
             json!({"iss": self.url, "aud": audience, "exp": now_s() + 300, "repository_id": "7"});

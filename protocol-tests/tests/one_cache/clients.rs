@@ -1,5 +1,7 @@
-//! Real build tools, told nothing but the lines that `stead door` prints. `../../clients/NAME.sh` builds three things with
-//! one, and says how many of them the tool itself counts as hits.
+//! Tests real build tools that are configured only with the settings that `stead door` prints.
+//!
+//! For each tool, `protocol-tests/clients/NAME.sh` builds three targets and prints how many of them
+//! the tool counts as cache hits.
 //!
 //! The tests look for the build tools in the directories that `STEADING_CLIENTS` lists, in the same
 //! format as `PATH`. With `--nocapture`, each test prints its tool's row for the table in
@@ -105,7 +107,7 @@ fn a_trusted_door_opens_to_its_own_lines_alone_and_a_job_gets_those_of_its_door(
             "{more}"
         );
     }
-    // Who has the ordinary lines has no more than that.
+    // A user who has only the regular tokens cannot derive a token for the trusted proxy.
     let (home, other) =
         (cluster.folder(0).with_file_name("home"), tempfile::tempdir().expect("a home"));
     let tokens = ".config/steading/context.door";
@@ -137,7 +139,7 @@ fn the_settings_for_recc_put_the_compiler_into_its_key() {
     assert!(old == same && old != new);
 }
 
-/// Of a door, once it is open.
+/// Waits until the named cache proxy is listening, and returns its address.
 fn address_of(farm: &Farm, door: &str) -> String {
     wait_for("the door", || farm.log(door).contains("--lines"));
     let log = farm.log(door);
@@ -145,15 +147,15 @@ fn address_of(farm: &Farm, door: &str) -> String {
     address.expect("it says where").to_owned()
 }
 
-/// What is between a door and its farm.
+/// The simulated condition of the connection between the cache proxy and the farm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Fine,
-    /// Each request takes two seconds more.
+    /// Each request is delayed by two seconds.
     Slow,
     Full,
     ReadOnly,
-    /// All of it ends in the third request.
+    /// The connection is cut during the third request.
     Killed,
 }
 
@@ -201,7 +203,8 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// From an empty folder and home, at a door with an empty store: the tool's version, and its hits.
+    /// Builds with an empty source directory, home directory and proxy store. Returns the tool's
+    /// version and its number of cache hits.
     fn build(&self, way: Way, salt: &str) -> (String, u32) {
         let name = format!("b{}", self.builds.fetch_add(1, Ordering::Relaxed));
         let dir = self.farm.dir().join(&name);
@@ -237,7 +240,8 @@ impl Client<'_> {
     }
 }
 
-/// Passes what comes to this socket on to the farm, until the token is cancelled.
+/// Forwards requests from `socket` to the farm, injecting the given fault, until the returned token
+/// is cancelled.
 fn between(farm: &Farm, socket: PathBuf, way: Way) -> CancellationToken {
     let listener = std::os::unix::net::UnixListener::bind(socket).expect("listen");
     listener.set_nonblocking(true).expect("for tokio");

@@ -1,4 +1,5 @@
-//! `stead cache stats`, `gc` and `verify` on a farm whose origin is made to look days older.
+//! Tests `stead cache stats`, `gc` and `verify`. The tests backdate the files in the object store
+//! to simulate the passing of days.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -85,7 +86,8 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
             garbage.exists(),
         ));
     }
-    // With it go script, input root, command and action of the cached step, which are read when its result comes.
+    // Four more blobs are deleted with the garbage blob: the cached step's script, input root,
+    // command and action. They are read only when the step's result is stored.
     assert_eq!(deleted, [(0, true), (0, true), (5, true), (5, false), (0, false)]);
     assert_eq!(files(&origin.join("cas")).len(), needed.len() - 4);
     assert!(cluster.stead(&["logs", &lost]).contains("said-42"));
@@ -98,7 +100,8 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     assert!(cluster.stead(&["logs", "3"]).contains("has packages"));
     second.terminate();
 
-    // A hit asks for no blob, so it is whoever reads it who finds that it is gone.
+    // A cache hit does not check that its blobs exist, so a missing blob is detected only when it
+    // is read.
     let program = blob(&origin, "ecruos eht");
     fs::write(&program, "ecruos ehT").expect("spoil it");
     let out = cluster.output(&["cache", "verify", "--content"]);
@@ -146,7 +149,7 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
         String::from_utf8_lossy(&status)
             .contains("last garbage collection failed: the object store is shared")
     };
-    // Only the leader that has tried knows.
+    // Only the leader that attempted the collection can report the failure.
     let fails = || !cluster.output(&["cache", "gc", "--delete"]).status.success();
     wait_for("`status` to tell of it", || fails() && is_told());
     fs::remove_file(origin.join("clusters/other")).expect("and goes");
@@ -154,8 +157,9 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     assert!(!is_told());
 }
 
-/// All goes that no root reaches, and the first coordinator's copies of the rest. For the stories of other roots: releases,
-/// forges' runners, events.
+/// Deletes every blob that no GC root reaches, and evicts the first coordinator's local copies of
+/// the remaining blobs. Other tests use this to check the roots of releases, runner packages and
+/// events.
 pub(crate) fn collect(cluster: &Cluster) {
     for _ in 0..2 {
         age(&cluster.farm().dir().join("origin"), 2);
@@ -167,7 +171,7 @@ pub(crate) fn collect(cluster: &Cluster) {
     }
 }
 
-/// Of the one project.
+/// Runs a `stead cache` subcommand and returns the JSON report for the farm's only project.
 fn survey(cluster: &Cluster, words: &[&str]) -> Value {
     let out = cluster.output(&[&["cache"], words, &["--json"]].concat());
     assert!(out.status.success(), "{words:?}: {out:?}");

@@ -1,4 +1,5 @@
-//! Jobs on several agents: what they execute once, what their tools share, and why a step ran again.
+//! Tests the cache across jobs and agents: identical steps execute only once, build tools share
+//! entries, and cache misses are explained.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -11,7 +12,8 @@ use steading_protocol_tests::farm::wait_for;
 use super::{has, isolates, submit};
 use crate::STEAD;
 
-/// `steading-bench once` has ten agents, fifty steps and twenty runs.
+/// Number of cached steps per run. For a larger version, see `steading-bench once`: ten agents,
+/// fifty steps and twenty runs.
 const STEPS: usize = 8;
 const RUNS: usize = 4;
 
@@ -62,7 +64,8 @@ fn the_next_step_runs_while_a_result_waits_to_be_uploaded() {
     if !isolates() {
         return;
     }
-    // Each step waits until its process is killed: nothing else reaches into a sandbox.
+    // Each step sleeps until the test kills the process, because a signal is the only way to reach
+    // into the sandbox.
     let [first, next] = [601, 602].map(|it| format!("sleep {it}.{}", std::process::id()));
     let cache = "x-steading: {cache: {inputs: [], outputs: [out]}}";
     let steps = format!(
@@ -114,7 +117,8 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
     for (run, (git_ref, change, want)) in [
         ("main", None, None),
         ("main", Some(("b.c", "b2")), Some("the input `b.c`")),
-        // Against the default branch, and from then on against itself.
+        // A new branch is first compared with the default branch, and afterwards with its own
+        // previous run.
         ("topic", Some(("a.c", "a2")), Some("the input `a.c`")),
         ("topic", Some(("c.c", "c")), Some("the input `c.c`")),
         ("main", Some(("c.c", "c2")), Some("the inputs `a.c` and `c.c`")),

@@ -1,4 +1,5 @@
-//! One cache for a farm: build tools at their doors, agents that serve each other, why a step missed, the collector.
+//! Tests the cache that a whole farm shares: build tools behind the cache proxy, transfers between
+//! agents, explanations of cache misses, and garbage collection.
 
 mod clients;
 pub(crate) mod collector;
@@ -13,7 +14,7 @@ use serde_json::Value;
 use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
 
-/// What `stead submit --wait` sums up; the run has to end well.
+/// Runs `stead submit --wait`, asserts that the run succeeds, and returns its JSON summary.
 fn submit(cluster: &Cluster, project: &Path, more: &[&str]) -> Value {
     let project = project.display().to_string();
     let out = cluster.output(&[&["submit", "--wait", "--json", &project], more].concat());
@@ -22,7 +23,7 @@ fn submit(cluster: &Cluster, project: &Path, more: &[&str]) -> Value {
     serde_json::from_slice(&out.stdout).expect("a summary")
 }
 
-/// Whether cached steps can have a sandbox here; if not, that is said.
+/// Returns whether this machine can sandbox cached steps, and reports a skip if it cannot.
 pub(crate) fn isolates() -> bool {
     let words = "--user --map-root-user --mount --pid --net --fork true".split(' ');
     let isolates = Command::new("unshare").args(words).status().is_ok_and(|it| it.success());

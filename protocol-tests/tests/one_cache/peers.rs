@@ -1,4 +1,5 @@
-//! Real agents that serve each other, over mTLS. Holders that hang, drip and lie are played in `steading-cas`.
+//! Tests blob transfers between real agents over mTLS. The tests in `steading-cas` simulate peers
+//! that hang, send slowly or send wrong data.
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -44,8 +45,9 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     );
     let all = FILES * FILE_BYTES;
 
-    // The one agent that has it, once it has served another. On a busy machine a holder may be late, or there
-    // is an election, whose winner begins with no holders: but not for each of twenty.
+    // Returns the only agent that holds the blobs, after that agent has served a peer. On a busy
+    // machine a peer may respond too late, or a newly elected leader may have no record of peers,
+    // so this tries up to 20 times.
     let only_holder = |cluster: &Cluster, name: &str| {
         let served = (0..20).map(|number| format!("{name}{number}")).find_map(|name| {
             let (holder, from_peers) = fetch(cluster, &project, &name, &[]);
@@ -62,7 +64,7 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     assert_eq!(fetch(&cluster, &project, "beside-a-hung-one", &[]).1, 0);
     first.signal(Signal::SIGCONT);
 
-    // Somebody has removed half of its files, and spoilt one.
+    // Delete half of the peer's blobs and corrupt one.
     let store = cluster.farm().dir().join(name).join("cas/blobs/@1/blake3");
     for number in 0..=FILES / 2 {
         let digest = digest_of(
@@ -77,7 +79,8 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     }
     assert!(fetch(&cluster, &project, "beside-a-poor-one", &[]).1 < all / 2);
 
-    // Whoever leads next may have led before, and know of it.
+    // Kill this peer first, because the next leader may have led before and still have a record of
+    // it.
     first.kill_9();
     let leader = cluster.leader();
     cluster.kill_9(leader);
@@ -103,13 +106,15 @@ fn an_agent_that_had_it_all_along_is_named_once_a_job_of_its_uses_it() {
     {
         let project = cluster.farm().project(&format!("of-{name}"), &pipeline, files);
         let run = || submit(&cluster, &project, &["--var", &format!("AGENT={name}")]);
-        // It does not serve yet, so the leader knows as little as a new one.
+        // This agent does not serve peers yet, so the leader has no record of its blobs, as after
+        // an election.
         let quiet = cluster.start_agent(name, 1, &["--labels", name]);
         run();
         quiet.terminate();
         let _warm =
             cluster.start_agent(name, 1, &["--labels", name, "--cache-listen", "0.0.0.0:0"]);
-        // On a busy machine it may be late, but not for each of twenty. Each is gone before the next.
+        // Try up to 20 times, because the peer may respond too late on a busy machine. Each
+        // fetching agent exits before the next one starts.
         let is_served = |number| {
             run();
             fetch(&cluster, &project, &format!("{name}{number}"), &[]).1 >= size
@@ -172,7 +177,8 @@ fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_e
         ] {
             let lines = Lines::to_agent(&endpoint, holder, who.clone(), ticket);
             let (own, mut wanted) = (store.of(Space::from_number(3)), vec![digest]);
-            // The clock stands still while a thread blocks: nobody is late on a busy machine.
+            // Tokio's paused clock does not advance while a blocking task runs, so no timeout can
+            // fire on a busy machine.
             tokio::time::pause();
             let (done, waits) = std::sync::mpsc::sync_channel::<()>(0);
             let stands = tokio::task::spawn_blocking(move || waits.recv_timeout(PATIENCE));
@@ -192,7 +198,8 @@ fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_e
     }));
 }
 
-/// Has a new agent check the project out. Answers it, and how many bytes it had from peers.
+/// Starts a new agent and has it check out the project. Returns the agent and the number of bytes
+/// that it fetched from peers.
 fn fetch(cluster: &Cluster, project: &Path, name: &str, more: &[&str]) -> (Process, u64) {
     let metrics = format!("{}:0", own_address());
     let own = ["--labels", name, "--cache-listen", "0.0.0.0:0", "--metrics", &metrics];

@@ -1,4 +1,5 @@
-//! What goes wrong with a cache on a bad day, and what people can do about it.
+//! Tests corrupted or unwritable cache storage, and the commands that help users diagnose and
+//! repair the cache.
 
 use steading_protocol_tests::cluster::Cluster;
 
@@ -63,7 +64,7 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
     build(0, "has one and 4.");
     assert!(cluster.stead(&["explain", "4"]).contains("cache miss: nothing changed"));
 
-    // Nobody waits for an operator for the sake of a cache.
+    // If the cache cannot be written, the job continues instead of waiting for an operator.
     sh("rm -r origin/ac; touch origin/ac; printf new >web/input");
     build(
         0,

@@ -1,4 +1,4 @@
-//! A real control plane of Kubernetes on loopback, without nodes.
+//! Runs a real Kubernetes control plane on loopback, without real nodes.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -14,7 +14,7 @@ const PROGRAMS: [&str; 5] =
 
 pub(super) const AGENTS: &str = "steading-agents";
 
-/// Its programs end with it.
+/// A running control plane. Dropping it kills its processes.
 pub(crate) struct ControlPlane {
     processes: Vec<Process>,
     folder: Farm,
@@ -23,7 +23,8 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// None where its programs are neither in `STEADING_KUBERNETES` nor in a folder of PATH.
+    /// Reports a skip and returns `None` if the binaries are not in `STEADING_KUBERNETES` or, if
+    /// that is unset, on PATH.
     pub(crate) fn start() -> Option<Self> {
         let folders = std::env::var_os("STEADING_KUBERNETES").or_else(|| std::env::var_os("PATH"));
         let has_all = |folder: &PathBuf| PROGRAMS.iter().all(|name| folder.join(name).is_file());
@@ -52,7 +53,7 @@ impl ControlPlane {
         wait_for("Kubernetes' certificate", || plane.folder.dir().join("apiserver.key").exists());
         wait_for("Kubernetes", || plane.try_kubectl("get --raw /readyz").status.success());
         let client = "--kubeconfig=config --leader-elect=false --secure-port=0 --kube-api-qps=500";
-        // Nodes give no signs of life.
+        // Disable the node lifecycle controller, because the simulated nodes send no heartbeats.
         plane.spawn(&format!(
             "kube-controller-manager {client} --controllers=*,-nodelifecycle,-ttl"
         ));
@@ -60,7 +61,8 @@ impl ControlPlane {
         Some(plane)
     }
 
-    /// Runs kubectl as the admin, which must go well and warn of nothing; what it prints.
+    /// Runs kubectl as the admin, asserts that it succeeds without warnings, and returns its
+    /// stdout.
     pub(crate) fn kubectl(&self, line: &str) -> String {
         let out = self.try_kubectl(line);
         let said = String::from_utf8_lossy(&out.stderr);
@@ -68,12 +70,12 @@ impl ControlPlane {
         String::from_utf8_lossy(&out.stdout).into_owned()
     }
 
-    /// The same, however it ends.
+    /// Runs kubectl as the admin without checking the result.
     pub(crate) fn try_kubectl(&self, line: &str) -> Output {
         self.commands()(line).output().expect("kubectl runs")
     }
 
-    /// What makes commands of kubectl of their words.
+    /// Returns a function that builds a kubectl command from space-separated arguments.
     pub(super) fn commands(&self) -> impl Fn(&str) -> Command + use<> {
         let (kubectl, folder) = (self.programs.join("kubectl"), self.folder.dir().to_owned());
         move |line| {
@@ -86,7 +88,7 @@ impl ControlPlane {
         }
     }
 
-    /// Makes objects, as `kubectl create` with these words more does.
+    /// Runs `kubectl create` on `items`, with the extra arguments in `more`.
     pub(crate) fn create(&self, items: &[Value], more: &str) -> Output {
         self.write(
             "objects.json",
@@ -95,8 +97,10 @@ impl ControlPlane {
         self.try_kubectl(&format!("create --validate=false -f objects.json {more}"))
     }
 
-    /// Nodes of a pool of GKE, less what GKE's own pods ask for: 500m and 1.2 GiB on each, and 1100m and 1 GiB
-    /// more where all those land that bear no taint, DNS among them.
+    /// Creates nodes for a GKE node pool.
+    ///
+    /// Their capacity excludes the requests of GKE's system pods: 500m CPU and 1.2 GiB on every
+    /// node, plus 1100m and 1 GiB on untainted nodes, which also run pods such as DNS.
     pub(crate) fn add_nodes(&self, pool: &str, count: usize) {
         let spot =
             json!([{"key": "cloud.google.com/gke-spot", "value": "true", "effect": "NoSchedule"}]);
@@ -121,7 +125,7 @@ impl ControlPlane {
         assert!(made.status.success(), "{made:?}");
     }
 
-    /// How somebody with this token gets at the pools.
+    /// Returns the pool settings for a service account that authenticates with `token`.
     pub(super) fn account(&self, name: &str, token: &str) -> PoolsSetting {
         let account = self.folder.dir().join(name);
         std::fs::create_dir(&account).expect("make a folder");
@@ -135,17 +139,18 @@ impl ControlPlane {
         }
     }
 
-    /// The admin's kubeconfig with all that it names in it, and the folder that has kubectl.
+    /// Returns the admin's kubeconfig with embedded credentials, and the directory that contains
+    /// kubectl.
     pub(crate) fn for_jobs(&self) -> (String, String) {
         (self.kubectl("config view --flatten"), self.programs.display().to_string())
     }
 
-    /// As a kubelet replaces the token of an account.
+    /// Replaces a service account's token file, as a kubelet does when it rotates the token.
     pub(super) fn set_token(&self, account: &str, token: &str) {
         self.write(&format!("{account}/token"), token);
     }
 
-    /// As the admin.
+    /// Returns the pool settings for the cluster admin.
     pub(super) fn admin(&self) -> PoolsSetting {
         let users = std::fs::read_to_string(self.folder.dir().join("users")).expect("read");
         self.account("admin", users.split(',').next().expect("a token"))
@@ -178,12 +183,12 @@ impl ControlPlane {
     }
 }
 
-/// `ops/kubernetes`.
+/// Returns the path of `ops/kubernetes`.
 pub(super) fn manifests() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/kubernetes")
 }
 
-/// All files below a folder.
+/// Lists all files under a directory, recursively.
 pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
     let entries =
         std::fs::read_dir(folder).expect("a folder").map(|it| it.expect("an entry").path());

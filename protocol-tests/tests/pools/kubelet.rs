@@ -1,5 +1,5 @@
-//! What kubelets do with the pods of agents, on all nodes at once: start them with their arguments and the token
-//! of the moment, again where they fail, and end them by TERM.
+//! Simulates the kubelets of all nodes. Each agent pod is started with its arguments and the
+//! current join token, restarted if it fails, and stopped with SIGTERM.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -21,10 +21,10 @@ use tokio_util::sync::CancellationToken;
 use super::control_plane::{AGENTS, ControlPlane};
 use super::simulated::{self, Work};
 
-/// Before a container that failed is started again. A real kubelet waits longer.
+/// Delay before a failed container is restarted. A real kubelet waits longer.
 const RESTART: Duration = Duration::from_secs(1);
 
-/// What runs in pods.
+/// Whether pods run simulated agents or real agent processes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Agents {
     Simulated,
@@ -45,7 +45,7 @@ pub(super) struct Nodes {
     pods: Mutex<BTreeMap<String, Pod>>,
 }
 
-/// A pod that there is, or was.
+/// The state of a current or deleted pod.
 #[derive(Clone)]
 pub(super) struct Pod {
     pub(super) asked: Instant,
@@ -53,7 +53,7 @@ pub(super) struct Pod {
     pub(super) grace: Duration,
     pub(super) is_gone: bool,
     pub(super) is_deleted: bool,
-    /// It was deleted while its agent had a job.
+    /// Whether the pod was deleted while its agent was running a job.
     pub(super) was_busy: bool,
     is_started: bool,
     jobs: Arc<AtomicUsize>,
@@ -78,19 +78,20 @@ impl Kubelet {
         Self { nodes, _runtime: runtime }
     }
 
-    /// All that there ever were, by name.
+    /// Returns all current and deleted pods by name.
     pub(super) fn pods(&self) -> MutexGuard<'_, BTreeMap<String, Pod>> {
         self.nodes.pods.lock().expect("nobody panicked")
     }
 
-    /// Its machine is taken away: it gets TERM, and stays behind as `Failed`.
+    /// Simulates a node shutdown: the pod receives SIGTERM and remains in the `Failed` phase.
     pub(super) fn shut_down(&self, pod: &str) {
         self.pods()[pod].term.cancel();
     }
 }
 
 impl Nodes {
-    /// Hears of every change of a pod, until the control plane ends. A watch that it cuts off is taken up again.
+    /// Watches pod changes until the control plane exits. If the API server closes the watch, the
+    /// watch is resumed.
     fn watch(self: &Arc<Self>, kubectl: impl Fn(&str) -> Command, runtime: &Handle) {
         let mut version = "0".to_owned();
         loop {
@@ -156,7 +157,7 @@ impl Nodes {
         }
     }
 
-    /// Ends well after TERM alone.
+    /// Runs the pod's agent once. Returns `Ok` only if the agent was stopped with SIGTERM.
     async fn container(&self, name: &str, pod: &Pod) -> anyhow::Result<()> {
         let secret = self.call("GET", "secrets/agent-token", None).await;
         let token = secret["data"]["token"].as_str().unwrap_or_default();
@@ -185,12 +186,13 @@ impl Nodes {
             anyhow::bail!("it ended: {}", status?);
         }
         kill(Pid::from_raw(child.id().expect("it runs").cast_signed()), Signal::SIGTERM)?;
-        // Else it is killed.
+        // After the grace period, dropping `child` kills the process.
         let _ = tokio::time::timeout(pod.grace, child.wait()).await;
         Ok(())
     }
 
-    /// Null where it is refused, as for a pod that is gone.
+    /// Calls the Kubernetes API. Returns null if the request fails, for example because the pod is
+    /// gone.
     async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Value {
         let path = format!("/api/v1/namespaces/{AGENTS}/{path}");
         match self.kubernetes.call(method, &path, body.as_ref()).await {

@@ -1,5 +1,5 @@
-//! Pools against a real control plane of Kubernetes, with the manifests of `ops/kubernetes` and the rights that
-//! these give. `STEADING_PODS` says how far a pool grows.
+//! Tests agent pools against a real Kubernetes control plane, using the manifests and RBAC
+//! permissions in `ops/kubernetes`. `STEADING_PODS` sets the size to which a pool grows.
 
 mod control_plane;
 mod kubelet;
@@ -22,16 +22,18 @@ use control_plane::{AGENTS, manifests};
 pub(crate) use control_plane::{ControlPlane, files};
 use kubelet::{Agents, Kubelet};
 
-/// Runs in which the jobs come, and go. The leader is killed in every other one, both ways.
+/// Number of runs over which the pool scales up and then down. The leader is killed during every
+/// second run, in both directions.
 const WAVES: usize = 10;
 
-/// From a submission until all pods for it are asked for.
+/// Time budget from a submission until all of its pods are requested.
 const ASKED_MS_MAX: u64 = 5_000;
 
-/// Pods that one submission wants, unless `STEADING_PODS` says more: more than one plan makes.
+/// Minimum number of pods that the burst test requires, which is more than one scaling pass
+/// creates. `STEADING_PODS` can raise it.
 const BURST: usize = 260;
 
-/// As most workflows begin.
+/// A workflow with typical first steps: a checkout and an action.
 const ORDINARY: &str = "on: push\njobs:\n  one:\n    runs-on: [Linux, NEW]\n    \
                         steps: [{uses: actions/checkout@v4}, {uses: ./}]\n";
 const ACTION: &str = "runs: {using: composite, steps: [{run: 'true', shell: sh}]}\n";
@@ -54,7 +56,7 @@ fn all_manifests_are_applied_without_a_warning_and_give_few_rights() {
     assert!(overlays.len() >= 8, "{overlays:?}");
     plane.kubectl(&format!("apply -k {root}/example"));
     plane.kubectl(&format!("apply -k {root}/example/agents"));
-    // Their namespace takes restricted pods alone.
+    // The coordinators' namespace admits only pods that meet the restricted Pod Security Standard.
     wait_for("the coordinators' pods", || {
         plane.kubectl("-n steading get pods -o name").lines().count() == 3
     });
@@ -163,7 +165,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     let run = pod::submit(&story.farm);
     let spot = agent_of(&wait_for_lines(&started, pod::JOBS)[0]);
 
-    // The next pod needs another token.
+    // Revoke the join token, so that the next pod needs a new one.
     let token = || {
         plane.kubectl(&format!("-n {AGENTS} get secret agent-token -o jsonpath={{.data.token}}"))
     };
@@ -198,7 +200,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
         assert!(Duration::from_millis(window_ms) < pod.grace);
     }
 
-    // Neither a slip nor a new template ends what runs.
+    // Neither an invalid setting nor a changed template terminates running jobs.
     story.set("reports", "max=many");
     story.wait_for("a reason", |story| {
         story.farm.stead(&["status"]).contains("is `many`: expected a number")
@@ -211,7 +213,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     wait_for_success(&story.farm, &[run]);
     assert_eq!(wait_for_lines(&started, 0).len(), 2 * pod::JOBS);
 
-    // The pool grows by the labels that its agents then have, whatever their case.
+    // The pool scales up for jobs that match its new labels, compared case-insensitively.
     story.wait_for("all pods to go", |story| story.there() == 0);
     let project = story.farm.farm().project("ordinary", ORDINARY, &[("action.yml", ACTION)]);
     wait_for_success(&story.farm, &[story.farm.submit(&project)]);
@@ -239,12 +241,13 @@ fn who_is_refused_by_kubernetes_says_so_and_goes_on_when_that_is_mended() {
     kubectl("delete quota none");
     story.plane.kubectl(&format!("apply -k {}", manifests().join("agents").display()));
     says("pool `agents`: 1 ready, 1 desired");
-    // A pool that is no more takes its pods along.
+    // Deleting a pool also deletes its pods.
     kubectl("delete podtemplate agents");
     story.ends_empty();
 }
 
-/// A farm whose leader keeps the pools of GKE, which are empty and have no nodes.
+/// A farm whose leader autoscales the pools of the GKE manifests. The pools start with no pods and
+/// no nodes.
 struct Story {
     kubelet: Kubelet,
     farm: Cluster,
@@ -284,7 +287,7 @@ impl Story {
         self.farm.wait_until_whole();
     }
 
-    /// Pods that there ever were.
+    /// Returns the number of pods that were ever created.
     fn made(&self) -> usize {
         self.kubelet.pods().len()
     }
@@ -297,7 +300,7 @@ impl Story {
         self.kubelet.nodes.work.started.load(Ordering::SeqCst)
     }
 
-    /// What `stead status` says of it.
+    /// Returns the pool's entry in `stead status --json`.
     fn pool(&self, name: &str) -> Value {
         let status: Value =
             serde_json::from_str(&self.farm.stead(&["status", "--json"])).unwrap_or_default();
@@ -305,7 +308,7 @@ impl Story {
         pools.find(|pool| pool["name"] == name).cloned().unwrap_or_default()
     }
 
-    /// Waits until the metrics of the first coordinator have this.
+    /// Waits until the first coordinator's metrics contain `series`.
     fn shows(&self, series: &str) {
         let log = self.farm.farm().log("c0");
         let address = log
@@ -320,7 +323,7 @@ impl Story {
         });
     }
 
-    /// No pod is left, and nobody waits for an agent.
+    /// Waits until all pods and agents are gone and the farm reports no problems.
     fn ends_empty(&self) {
         self.wait_for("all pods to go", |story| story.there() == 0);
         assert_eq!(self.plane.kubectl(&format!("-n {AGENTS} get pods -o name")), "");
@@ -337,7 +340,7 @@ impl Story {
     }
 }
 
-/// With so many jobs.
+/// Returns a workflow that expands to `jobs` jobs.
 fn pipeline_of(jobs: usize) -> String {
     let legs: Vec<usize> = (0..jobs).collect();
     let matrices = legs.chunks(MATRIX_LEGS_MAX).map(|legs| {
@@ -347,12 +350,13 @@ fn pipeline_of(jobs: usize) -> String {
     format!("on: push\njobs:\n{}", matrices.collect::<Vec<_>>().concat())
 }
 
-/// Of a line that a job wrote.
+/// Extracts the agent's name from a line that a job wrote to `started`.
 fn agent_of(line: &str) -> String {
     line.split(' ').next().expect("a name").to_owned()
 }
 
-/// A kind that only GKE has. What its objects may say is not looked at here.
+/// Returns a CustomResourceDefinition for GKE's `ClusterPodMonitoring`. Its schema accepts any
+/// fields.
 fn monitoring_of_gke() -> Value {
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     json!({

@@ -1,4 +1,4 @@
-//! An agent as it is in a pod, without Kubernetes.
+//! Tests an agent under the conditions of a pod, but without Kubernetes.
 
 use std::path::Path;
 
@@ -13,11 +13,12 @@ use crate::spot::{explain, now_ns};
 
 pub(super) const JOBS: usize = 16;
 
-/// What GKE gives a pod on a spot machine, seconds, and the window that the leader makes of it.
+/// GKE's termination grace period on spot nodes, in seconds. `WINDOW_MS` is the shutdown window
+/// that the leader derives from it.
 const GRACE_S: u64 = 15;
 pub(super) const WINDOW_MS: u64 = 14_000;
 
-/// They do not care for TERM, and do not get their pod's token.
+/// A workflow whose jobs ignore SIGTERM and check that they did not inherit the pod's join token.
 const PIPELINE: &str = r#"on: push
 jobs:
   leg:
@@ -70,12 +71,13 @@ fn a_name_with_a_new_key_and_a_token_that_ran_out_are_refused_with_what_helps() 
     is_refused("wiped", "one", &token, "join with a token that is bound to the name");
     connects("second", "two", &token);
     is_refused("third", "three", &token, "ask an admin to create a new token");
-    // As a kubelet starts it again: with its folder, and the token of the moment.
+    // Restart the agent as a kubelet would: with the same data directory and the current token.
     connects("third", "three", &farm.token(&["--role", "agent"]));
     connects("wiped", "one", &farm.token(&["--role", "agent", "--name", "one"]));
 }
 
-/// The window is made of the grace period, so that must be what a pod really gets.
+/// The shutdown window is derived from the grace period, so the manifests must state the grace
+/// period that a pod really gets.
 #[test]
 fn pods_on_spot_machines_are_promised_no_more_time_than_they_get() {
     let mut spot_pools = 0;
@@ -93,14 +95,15 @@ fn pods_on_spot_machines_are_promised_no_more_time_than_they_get() {
     assert!(spot_pools > 0);
 }
 
-/// Jobs that write a line into `started`, and go on until there is `go`.
+/// Submits jobs that each append a line to `started` and then run until the file `go` exists.
 pub(super) fn submit(farm: &Cluster) -> String {
     farm.farm().shared_file("started");
     let pipeline = PIPELINE.replace("DIR", &farm.farm().dir().display().to_string());
     farm.submit(&farm.farm().project("stubborn", &pipeline, &[]))
 }
 
-/// All first attempts came back as preempted, within the window from `noticed` on.
+/// Asserts that every job's first attempt was returned as preempted within the shutdown window that
+/// began at `noticed`.
 pub(super) fn were_handed_back(farm: &Cluster, run: &str, noticed: u64) {
     let mut back_ms = Vec::new();
     for (job, attempts) in explain(farm, run) {
@@ -112,7 +115,7 @@ pub(super) fn were_handed_back(farm: &Cluster, run: &str, noticed: u64) {
     assert!(back_ms.len() == JOBS && back_ms[JOBS - 1] <= WINDOW_MS);
 }
 
-/// Root among 65,536 users, as with `hostUsers: false`.
+/// Starts an agent as root in a user namespace with 65,536 IDs, like a pod with `hostUsers: false`.
 fn in_a_user_namespace(farm: &Cluster) -> Option<Process> {
     let unshare = ["--user", "--mount"];
     let can = std::process::Command::new("unshare").args(unshare).arg("true").status();

@@ -1,5 +1,5 @@
-//! An agent that joins, registers, takes jobs and renews their leases as a real one does, over a connection
-//! and with a certificate of its own, and runs nothing.
+//! A simulated agent that executes nothing. Like a real agent, it has its own certificate and
+//! connection, registers, accepts jobs and renews their leases.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,15 +15,15 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-/// Messages that wait for the coordinator.
+/// Capacity of the queue of messages to the coordinator.
 const SENT_MAX: usize = 64;
 
-/// What all agents share.
+/// State that all simulated agents share.
 #[derive(Default)]
 pub(super) struct Work {
-    /// Offers that were accepted.
+    /// Total number of job offers accepted.
     pub(super) started: AtomicUsize,
-    /// Jobs of runs up to this one end.
+    /// Agents complete the jobs of every run whose ID is at most this value.
     pub(super) ends: watch::Sender<u64>,
 }
 
@@ -34,7 +34,8 @@ pub(super) struct Start<'a> {
     pub(super) endpoints: &'a str,
 }
 
-/// Runs until it is refused. `jobs`: how many it has.
+/// Runs the agent until the coordinator rejects it. `jobs` is kept equal to the number of jobs that
+/// the agent holds.
 pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> anyhow::Result<()> {
     let told =
         |flag: &str| start.args.iter().find_map(|it| it.strip_prefix(flag)).context("a flag");
@@ -75,7 +76,7 @@ pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> an
 struct Agent<'a> {
     agents: Agents,
     hello: v1::Hello,
-    /// With their runs.
+    /// The leases that the agent holds, each with its run ID.
     held: Vec<(v1::Lease, u64)>,
     work: &'a Work,
     jobs: &'a AtomicUsize,
@@ -116,7 +117,8 @@ impl Agent<'_> {
         Ok(())
     }
 
-    /// Reports the jobs of runs up to `last`. One whose lease was lost meanwhile is started twice, and counted.
+    /// Completes the jobs of all runs up to the ID `last`. A job whose lease was lost is offered
+    /// again, and `Work::started` counts it twice.
     async fn end(&mut self, last: u64) {
         while let Some(at) = self.held.iter().position(|(_, run)| *run <= last) {
             let request = v1::CompleteAttemptRequest {
@@ -139,7 +141,8 @@ impl Agent<'_> {
     }
 }
 
-/// Where nobody listens, the session is about to end.
+/// Queues a message for the coordinator. Errors are ignored, because a closed channel means that
+/// the session is ending.
 fn say(sender: &mpsc::Sender<v1::AgentMessage>, message: FromAgent) {
     let _ = sender.try_send(v1::AgentMessage { message: Some(message) });
 }

@@ -1,4 +1,5 @@
-//! Persons at their terminals. What is refused in `apply`, case by case, is in the core's own stories.
+//! Tests deployment approvals through the CLI. The tests of `steading-core` cover each individual
+//! reason for rejecting an approval.
 
 use serde_json::Value;
 
@@ -21,7 +22,8 @@ const ENVIRONMENTS: &str = "
   approvals: {count: 2, of: [ada, bo, cy]}
   workflow: .github/workflows/deploy.yml";
 
-/// With `v1` live in staging.
+/// Starts a farm with a protected production environment and `v1` live in staging. Returns the farm
+/// and the digest of `v1`.
 fn guarded(coordinators: usize) -> (Shop, String) {
     let shop = Shop::start(coordinators, 2);
     for name in ["ada", "bo", "cy"] {
@@ -45,7 +47,7 @@ fn guarded(coordinators: usize) -> (Shop, String) {
     (shop, digest)
 }
 
-/// Waits until the run asks.
+/// Waits until the run is waiting for approvals.
 fn asks(shop: &Shop, run: &str) {
     shop.until("its request", || shop.say("ci", &format!("explain {run}")).contains("approvals"));
 }
@@ -68,7 +70,7 @@ fn two_persons_say_yes_to_one_digest_and_only_then_a_job_has_productions_secrets
             .contains("1 of 2 required approvals")
     );
 
-    // Votes and secrets are the farm's, and no leader's.
+    // Approvals and secrets are replicated, so they survive the loss of the leader.
     let leader = shop.farm.leader();
     shop.farm.kill_9(leader);
     shop.say("ci", "submit --wait source/.github/workflows/build.yml");

@@ -1,4 +1,4 @@
-//! A real registry, and the examples' stand-in for Cloud Run.
+//! Runs a real container registry and the fake Cloud Run server from the examples.
 
 use std::net::TcpStream;
 
@@ -8,7 +8,7 @@ use steading_protocol_tests::ports::{kept_port, own_address};
 use super::{Shop, example, program};
 use crate::events::front::fetch;
 
-/// Packs `server.py` as an image, and releases that.
+/// A workflow that packs `server.py` into an image and releases the image.
 const BUILD: &str = "
 on: push
 jobs:
@@ -33,9 +33,9 @@ class It(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(('127.0.0.1', int(os.environ['PORT'])), It).serve_forever()";
 
 pub(super) struct Cloud {
-    /// `HOST:PORT`.
+    /// The registry's address, as `HOST:PORT`.
     pub(super) registry: String,
-    /// `http://HOST:PORT`.
+    /// The URL of the fake Cloud Run server, as `http://HOST:PORT`.
     pub(super) run: String,
     _running: [Process; 2],
 }
@@ -65,7 +65,8 @@ impl Cloud {
         Some(Self { registry, run: format!("http://{run}"), _running: running })
     }
 
-    /// Commits a server that says this, and has its image built; the digest.
+    /// Commits a server that responds with `version`, builds its image, and returns the release's
+    /// digest.
     pub(super) fn release(&self, shop: &Shop, version: &str) -> String {
         shop.write(
             "source/.github/workflows/build.yml",
@@ -76,7 +77,7 @@ impl Cloud {
         shop.release(version)
     }
 
-    /// As a rule of the registry's cleans up. `reference`: a tag or a digest.
+    /// Deletes a manifest by tag or digest, as a registry's cleanup policy would.
     pub(super) fn remove(&self, reference: &str) {
         let kinds = [(
             "accept",

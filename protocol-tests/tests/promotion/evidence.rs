@@ -1,6 +1,8 @@
-//! Provenance, judged by what others wrote, with the public key alone. STEADING_INTOTO names a folder with the
-//! Python packages `securesystemslib[crypto]` and `in-toto-attestation`; STEADING_COSIGN and STEADING_COSIGN2 name
-//! cosign 3 and 2.
+//! Tests that third-party tools can verify a release's provenance with only the public key.
+//!
+//! `STEADING_INTOTO` is a directory with the Python packages `securesystemslib[crypto]` and
+//! `in-toto-attestation`. `STEADING_COSIGN` and `STEADING_COSIGN2` are the paths of cosign 3 and
+//! cosign 2.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -14,20 +16,22 @@ use steading_protocol_tests::farm::wait_for;
 use super::cloud::Cloud;
 use super::{BUILD, DEPLOY, Shop, program, said, well};
 
-/// `farm.pem`, and `other.pem`, which is another farm's.
+/// Writes the farm's public key to `farm.pem`, and an unrelated public key to `other.pem`.
 fn keys(shop: &Shop) {
     shop.write("farm.pem", &shop.say("ci", "keys export"));
     shop.write("other.pem", &rcgen::KeyPair::generate().unwrap().public_key_pem());
 }
 
-/// Each with the ending of the tag that the other one reads.
+/// Returns the installed cosign versions, each with the suffix of the attestation tag that the
+/// other version reads.
 fn cosigns() -> impl Iterator<Item = (PathBuf, &'static str)> {
     [("STEADING_COSIGN", "cosign", ".att"), ("STEADING_COSIGN2", "cosign2", "")]
         .into_iter()
         .filter_map(|it| Some((program(it.0, it.1)?, it.2)))
 }
 
-/// What it said, if it refuses. Its way to anything but loopback ends at a port where nobody is.
+/// Runs a verifier and returns its output if verification fails. `HTTPS_PROXY` points at a closed
+/// port, so the verifier can reach only loopback.
 fn refusal(shop: &Shop, program: impl Into<PathBuf>, words: &str) -> Option<String> {
     let mut command = Command::new(program.into());
     command
@@ -205,7 +209,7 @@ fn an_image_has_its_provenance_in_both_forms_and_no_rollout_begins_that_could_no
         {
             assert!(refusal(&shop, &cosign, &wrong).is_some(), "{cosign:?} takes {wrong}");
         }
-        // Each finds its own form alone.
+        // Each cosign version must succeed when only its own attestation format is present.
         let digest = cloud.release(&shop, &format!("for-one{other}"));
         cloud.remove(&format!("{}{other}", digest.replace(':', "-")));
         assert_eq!(refusal(&shop, &cosign, &words.replace(&new, &digest)), None);

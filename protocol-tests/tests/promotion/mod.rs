@@ -1,4 +1,5 @@
-//! From a commit to what serves: approvals, evidence, rollouts behind a real proxy, platforms, and the five seeds.
+//! Tests deployment from commit to production: approvals, provenance, rollouts behind a real proxy,
+//! Kubernetes and Cloud Run, and the five example systems.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod approvals;
@@ -20,7 +21,7 @@ use steading_protocol_tests::farm::{holds_in_time, within_budget};
 
 use crate::STEAD;
 
-/// Releases the file `version`.
+/// A workflow that publishes the file `version` as a release.
 const BUILD: &str = "
 on: push
 jobs:
@@ -31,7 +32,7 @@ jobs:
       - uses: steading/release
         with: {name: shop, path: version}";
 
-/// What `stead promote` runs; its last step follows.
+/// The start of the workflow that `stead promote` runs. Each test appends its own deployment steps.
 const DEPLOY: &str = "
 on:
   workflow_dispatch:
@@ -44,7 +45,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4";
 
-/// A farm with a repository, whose commits `dev` writes and `ci` submits, vouching for them.
+/// A farm with a Git repository. The person `dev` authors the commits, and the client `ci` submits
+/// them as verified runs.
 struct Shop {
     farm: Cluster,
 }
@@ -70,7 +72,8 @@ impl Shop {
         self.farm.farm().dir().join(name)
     }
 
-    /// In the farm's folder, where `DIR` stands for that.
+    /// Writes a file in the farm's directory. `DIR` in `text` is replaced with that directory's
+    /// path.
     fn write(&self, name: &str, text: &str) {
         std::fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
         std::fs::write(
@@ -89,7 +92,7 @@ impl Shop {
         self.farm.farm().stead(&Vec::from_iter(words.split(' ').chain(["--context", &context])))
     }
 
-    /// What it prints to stdout, if it goes well.
+    /// Runs `stead` as the user `who`, asserts that it succeeds, and returns its stdout.
     #[track_caller]
     fn say(&self, who: &str, words: &str) -> String {
         let out = self.output(who, words);
@@ -97,7 +100,8 @@ impl Shop {
         String::from_utf8(out.stdout).unwrap().trim().to_owned()
     }
 
-    /// It fails, and says so.
+    /// Runs `stead` as the user `who`, and asserts that it fails with a message that contains
+    /// `why`.
     #[track_caller]
     fn refused(&self, who: &str, words: &str, why: &str) {
         let out = self.output(who, words);
@@ -108,14 +112,14 @@ impl Shop {
         );
     }
 
-    /// The first object that it prints.
+    /// Runs `stead` with `--json` as the admin, and returns the first object that it prints.
     #[track_caller]
     fn json(&self, words: &str) -> Value {
         serde_json::from_str(self.say("root", &format!("{words} --json")).lines().next().unwrap())
             .unwrap()
     }
 
-    /// Commits all that is in this folder.
+    /// Commits all files in a directory.
     fn commit(&self, folder: &str, title: &str) {
         let commit = format!(
             "-c user.name=dev -c user.email=dev@example.org commit -q --allow-empty -m{title}"
@@ -125,7 +129,7 @@ impl Shop {
         }
     }
 
-    /// Commits this version, and has it built; its digest.
+    /// Commits `version`, runs the build workflow, and returns the release's digest.
     fn release(&self, version: &str) -> String {
         self.write("source/version", version);
         self.commit("source", version);
@@ -133,7 +137,7 @@ impl Shop {
         self.json("release list")["digest"].as_str().unwrap().to_owned()
     }
 
-    /// Makes environments without rules.
+    /// Creates environments that have no protection rules.
     fn environments(&self, names: &[&str], workflow: &str) {
         let all = names
             .iter()
@@ -142,7 +146,7 @@ impl Shop {
         self.say("root", "environment apply environments.yml");
     }
 
-    /// The run that `promote` or `rollback` begins.
+    /// Runs a `promote` or `rollback` command and returns the run that it started.
     #[track_caller]
     fn order(&self, who: &str, words: &str) -> String {
         let answer: Value =
@@ -150,7 +154,8 @@ impl Shop {
         answer["run"].as_str().unwrap().to_owned()
     }
 
-    /// Waits for its end, which is good or not; its log.
+    /// Waits for a run to finish, asserts that it succeeded exactly if `is_good` is true, and
+    /// returns its log.
     #[track_caller]
     fn ends(&self, run: &str, is_good: bool) -> String {
         let out = self.output("root", &format!("watch {run} --verbose"));
@@ -158,7 +163,8 @@ impl Shop {
         said(&out)
     }
 
-    /// Of an environment's first target: the digest that is live, and the phase of the last rollout.
+    /// Returns the live digest and the phase of the latest rollout for an environment's first
+    /// target.
     fn row(&self, environment: &str) -> (String, String) {
         let target = &self.json(&format!("environment show {environment}"))["targets"][0];
         let text = |it: &Value| it.as_str().unwrap_or_default().to_owned();
@@ -179,7 +185,8 @@ impl Shop {
     }
 }
 
-/// A program that the variable names, or that is on PATH.
+/// Finds a binary through the environment variable `variable` or on PATH. Reports a skip if the
+/// binary is missing.
 fn program(variable: &str, name: &str) -> Option<PathBuf> {
     let on_path = || {
         std::env::split_paths(&std::env::var_os("PATH")?)
@@ -203,7 +210,7 @@ fn said(out: &Output) -> String {
     String::from_utf8_lossy(&[&out.stdout[..], &out.stderr].concat()).into_owned()
 }
 
-/// What it prints to stdout.
+/// Runs a command, asserts that it succeeds, and returns its stdout.
 #[track_caller]
 fn well(command: &mut Command) -> String {
     let out = command.output().unwrap();

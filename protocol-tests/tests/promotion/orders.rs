@@ -1,8 +1,9 @@
-//! Promotions and rollbacks of jobs that need no platform.
+//! Tests `stead promote` and `stead rollback` with deployment jobs that need no external platform.
 
 use super::{BUILD, DEPLOY, Shop};
 
-/// With this workflow for `live`, and the digests of three releases.
+/// Starts a farm that deploys to the environment `live` with the workflow `deploy`. Also returns
+/// the digests of three releases.
 fn shop(deploy: &str) -> (Shop, [String; 3]) {
     let shop = Shop::start(1, 2);
     shop.write("source/.github/workflows/build.yml", BUILD);

@@ -1,5 +1,5 @@
-//! The ready-made shifts: Kubernetes against a real control plane whose nodes are simulated, and Cloud Run against
-//! a stand-in.
+//! Tests the built-in traffic shifters: Kubernetes against a real control plane with simulated
+//! nodes, and Cloud Run against a fake server.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,8 @@ fn cloud_run_gets_a_revision_for_each_release_and_traffic_by_revision() {
         });
         json!(all)
     };
-    // From a revision that somebody else made, and back to it.
+    // The rollout starts from a revision that Steading did not create, and rolls back to that
+    // revision.
     shop.refused("ci", &format!("promote {bad} live --wait"), "2 probes in a row failed at 10%");
     assert_eq!(serves(), json!({"v1": 10}));
     for (words, version) in [
@@ -115,7 +116,7 @@ fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
             watches.iter_mut().all(|it| !it.is_running())
         });
         runs.iter().for_each(|run| drop(shop.ends(run, is_good)));
-        // Kubernetes' own controller says where the Service leads.
+        // Kubernetes' own EndpointSlice controller shows which pods the Service selects.
         shop.until("its endpoints", || {
             let slices = get("endpointslices -n blue -l kubernetes.io/service-name=shop");
             let ends = slices["items"]
@@ -146,7 +147,8 @@ fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
     assert_eq!(left, [(name(&v2), json!(2)), (name(&bad), json!(0))].into());
 }
 
-/// Nodes, namespaces, and a route; its kind takes any fields here, for no gateway reads it.
+/// Creates a node, the namespaces and an HTTPRoute. The route's schema accepts any fields, because
+/// no gateway reads it.
 fn furnish(plane: &ControlPlane) {
     plane.add_nodes("reports", 1);
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
@@ -166,7 +168,7 @@ fn furnish(plane: &ControlPlane) {
     });
 }
 
-/// A pod that is placed is ready, and one that is to go has gone.
+/// Acts as the kubelets: marks scheduled pods as ready and removes terminating pods.
 fn play_kubelets(plane: &ControlPlane, pods: &Value) {
     for pod in pods["items"].as_array().unwrap() {
         let named = format!(

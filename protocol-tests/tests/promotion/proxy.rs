@@ -1,4 +1,4 @@
-//! A real HAProxy before versions of a small server.
+//! Runs a real HAProxy in front of several versions of a small HTTP server.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -27,7 +27,7 @@ const ROLLOUT: &str = "
           settle: 1s
           adopt: ${{ inputs.environment == 'adopts' }}";
 
-/// Says its name; the one called `bad` with status 500.
+/// A server that responds with its version name. The version `bad` responds with status 500.
 struct Version {
     url: String,
     name: &'static str,
@@ -40,7 +40,7 @@ impl Serves for Version {
 }
 
 pub(super) struct Proxy {
-    /// By the names of the versions.
+    /// Release digests by version name.
     pub(super) digests: BTreeMap<&'static str, String>,
     front: SocketAddr,
     admin: SocketAddr,
@@ -48,7 +48,8 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// With `v1`, `v2` and `bad` released, and nothing serving. The environment `one-way` says `returns: false`.
+    /// Starts a farm and HAProxy, with `v1`, `v2` and `bad` released but receiving no traffic. The
+    /// workflow `one-way.yml` sets `returns: false`.
     pub(super) fn start(
         coordinators: usize,
         slots: usize,
@@ -102,7 +103,8 @@ impl Proxy {
         Some((shop, Self { digests, front, admin, _running: (process, versions) }))
     }
 
-    /// Who answers a hundred requests, to the nearest ten: `v1 90, v2 10`, or `nobody 100`.
+    /// Sends 100 requests and returns each version's share, rounded to the nearest ten, such as
+    /// `v1 90, v2 10` or `nobody 100`.
     pub(super) fn serves(&self, environment: &str) -> String {
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
         for _ in 0..100 {
@@ -115,7 +117,7 @@ impl Proxy {
             .join(", ")
     }
 
-    /// As somebody does behind the farm's back.
+    /// Sets a version's weight directly in HAProxy, as an operator who bypasses the farm would.
     pub(super) fn set(&self, environment: &str, version: &str, weight: u32) {
         ask(
             self.admin,
@@ -132,7 +134,8 @@ fn ask(address: SocketAddr, text: &str) -> String {
 }
 
 impl Shop {
-    /// What the scripts noted of an environment, each with its time in milliseconds.
+    /// Returns the calls that the rollout scripts recorded for an environment, each with its time
+    /// in milliseconds.
     pub(super) fn calls(&self, environment: &str) -> Vec<(String, u64)> {
         let one = |line: &str| {
             let (what, time) =
@@ -142,7 +145,7 @@ impl Shop {
         self.read("calls").lines().filter_map(one).collect()
     }
 
-    /// Waits until its scripts were held so often.
+    /// Waits until the environment's scripts have blocked in `hold` at least `times` times.
     pub(super) fn is_held(&self, environment: &str, times: usize) {
         self.until(&format!("{environment} held"), || {
             self.calls(environment).iter().filter(|it| it.0 == "held").count() >= times

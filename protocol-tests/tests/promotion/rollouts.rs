@@ -1,5 +1,5 @@
-//! What happens in a rollout and what follows, row by row as `ops/docs/rollouts.md` has it. What serves is asked
-//! of the proxy.
+//! Tests each failure case in the table in `ops/docs/rollouts.md`. The tests send requests through
+//! HAProxy to see which version really serves traffic.
 
 use nix::sys::signal::Signal;
 use steading_protocol_tests::farm::process_state;
@@ -8,7 +8,8 @@ use steading_protocol_tests::jobs::number;
 use super::proxy::Proxy;
 use super::{Shop, now_ms, within_budget};
 
-/// Takes `v1` to all of them; where nothing was live, it is checked at 0 per cent.
+/// Deploys `v1` to all `environments`. A first deployment has no previous version, so it is checked
+/// at 0% of traffic.
 fn first(shop: &Shop, proxy: &Proxy, environments: &[&str]) {
     let runs = Vec::from_iter(environments.iter().map(|it| promote(shop, proxy, "v1", it)));
     for (run, environment) in runs.iter().zip(environments) {
@@ -26,7 +27,8 @@ fn words(shop: &Shop, environment: &str) -> String {
     Vec::from_iter(shop.calls(environment).into_iter().map(|it| it.0)).join(" ")
 }
 
-/// The proxy and the farm's row both have this version, and the last rollout ended so.
+/// Asserts that `version` gets all traffic, that the farm records it as live, and that the latest
+/// rollout ended in `phase`.
 #[track_caller]
 fn agree(shop: &Shop, proxy: &Proxy, environment: &str, (version, phase): (&str, &str)) {
     let row = (proxy.digests.get(version).cloned().unwrap_or_default(), phase.to_owned());
@@ -39,7 +41,8 @@ fn agree(shop: &Shop, proxy: &Proxy, environment: &str, (version, phase): (&str,
 
 #[test]
 fn in_doubt_it_goes_back() {
-    // Environment, its scripts' own line, what is rolled out; the calls, and what is said.
+    // Columns: environment, line injected into the scripts, version to roll out, expected calls,
+    // expected message.
     let rows = [
         (
             "probes",
@@ -119,7 +122,7 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
     let why = "is stuck (see `stead environment show stuck --project default`";
     shop.until("it waits", || shop.say("ci", &format!("explain {next} --json")).contains(why));
     shop.refused("root", "status", "a rollout is stuck; see `stead environment show stuck ");
-    // What it prints can be run as it is.
+    // The printed manual rollback command must work without changes.
     let rollout = shop.json("environment show stuck")["targets"][0]["rollout"].take();
     let by_hand = rollout["by_hand"].as_str().unwrap();
     assert!(log.contains(by_hand) && shop.say("root", "audit").contains("rollout.stuck"), "{log}");
@@ -147,7 +150,8 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
     assert_eq!(words(&shop, "adopts"), "shifting-10 failed failed returning-0");
     agree(&shop, &proxy, "adopts", ("v2", "returned"));
 
-    // What is live already is checked again, and has nowhere to go back to.
+    // Promoting the live release only checks it again. If the check fails, no version exists to
+    // roll back to.
     shop.write("calls", "");
     shop.write("adopts.sh", "[ $verb != check ] || exit 1");
     shop.ends(&promote(&shop, &proxy, "v2", "adopts"), false);
@@ -177,7 +181,7 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
         "shifting-10 held returning-0 shifting-10 shifting-50 shifting-100"
     );
 
-    // One build runs beside the rollout, and all others wait.
+    // One build runs beside the rollout while all other builds are queued.
     shop.write("calls", "");
     shop.write("live.sh", "[ $verb$WEIGHT != shift10 ] || hold");
     let run = promote(&shop, &proxy, "bad", "live");
@@ -202,7 +206,7 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
     );
     agree(&shop, &proxy, "live", ("v2", "returned"));
 
-    // A rollback gets the first slot that is free.
+    // A rollback gets the next free slot, ahead of the queued builds.
     shop.until("two builds", || words(&shop, "live").matches("build").count() == 2);
     shop.refused(
         "ci",
@@ -225,17 +229,19 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
     agree(&shop, &proxy, "live", ("v1", "live"));
 }
 
-/// Environments, named after the phase in which each is held; what is rolled out, and what serves meanwhile.
+/// One rollout per phase. Columns: environment (named after the phase), the script call that
+/// blocks, version to roll out, traffic split while blocked.
 const PHASES: [(&str, &str, &str, &str); 5] = [
     ("shifting", "shiftshifting50", "v2", "v1 90, v2 10"),
     ("checking", "checkchecking50", "v2", "v1 50, v2 50"),
     ("watching", "checkwatching100", "v2", "v2 100"),
     ("returning", "shiftreturning0", "bad", "bad 10, v1 90"),
-    // Last, for a look may take 30 s.
+    // This phase comes last, because an `observe` call times out after 30 s.
     ("observing", "observeobserving0", "v2", "v1 100"),
 ];
 
-/// Holds a rollout in each phase, has something happen, and lets them go on.
+/// Blocks one rollout in each phase, calls `happens`, and then checks that every rollout finishes
+/// correctly.
 fn in_each_phase(
     coordinators: usize,
     happens: impl FnOnce(&mut Shop, &dyn Fn(&Shop)),

@@ -1,6 +1,8 @@
-//! The five systems of `ops/examples`, from a commit to production on one farm. It takes a quarter of an hour, an
-//! engine at its usual socket, an index of Python's packages, and all that their READMEs name: `STEADING_SEEDS=1`.
-//! Names of examples in its place run only those.
+//! Deploys the five example systems in `ops/examples` from commit to production on one farm.
+//!
+//! Set `STEADING_SEEDS=1` to run all of them, or set it to the names of specific examples. The test
+//! takes about 15 minutes. It needs a container engine at the default socket, a Python package
+//! index, and the tools that the examples' READMEs list.
 
 use std::process::Command;
 
@@ -11,7 +13,8 @@ use steading_capabilities::skip;
 use super::cloud::Cloud;
 use super::{Shop, example, said, well};
 
-/// Each with its workflow, and how many releases are live in production after it.
+/// Each example's name, its workflow, and the number of releases that are live in production
+/// afterwards.
 const SEEDS: [(&str, &str, usize); 5] = [
     ("isectech", "pipeline.yml", 21),
     ("flask-patch", "deliver.yml", 1),
@@ -53,7 +56,7 @@ fn all_five_go_from_a_commit_to_production_on_one_farm() {
                     .arg(&actions),
             );
         }
-        // Each has its own stand-ins for actions, and so an agent of its own.
+        // Each example has its own fake actions and therefore needs its own agent.
         let agent = shop.farm.start_agent(
             &format!("{name}-agent"),
             3,
@@ -124,7 +127,8 @@ fn all_five_go_from_a_commit_to_production_on_one_farm() {
     cluster.finish();
 }
 
-/// As two persons would who look now and then; how many votes that took.
+/// Approves the project's deployment requests as two approvers until the run finishes. Returns the
+/// number of approvals given.
 fn approve_until_it_ends(shop: &Shop, project: &str, run: &str) -> usize {
     let (mut watch, mut votes) = (shop.farm.watch(run), 0);
     while watch.is_running() {

@@ -1,11 +1,12 @@
-//! Pipelines that are nearly the same, and steps that do what no tree can hold: on one state, each
-//! leaves what it leaves without a cache.
+//! Tests nearly identical workflows that share one cache, and steps with effects that a stored file
+//! tree cannot represent. Each workflow must behave as it does without a cache.
 
 use steading_protocol_tests::machine::{Machine, pipeline, without_cache};
 
 use crate::STEAD;
 
-/// Runs the pipelines one after the other, each of them twice.
+/// Runs each workflow once without the cache and twice with it, and asserts that the exit codes and
+/// output match.
 fn compare(parts: &[&str], before: &str, all: &[&str]) {
     let Some(machine) = Machine::new(STEAD, parts) else { return };
     machine.sh(before);

@@ -1,4 +1,5 @@
-//! What a job leaves, or still does, is not there for the next one, nor for what is kept.
+//! Tests that files and processes left by one job or step affect neither later jobs and steps nor
+//! cached results.
 
 use steading_capabilities::skip;
 use steading_protocol_tests::farm::Farm;
@@ -7,8 +8,8 @@ use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline, p
 use super::as_a_user;
 use crate::STEAD;
 
-/// Folders that every user writes to, and memory that outlives its process. The agent is root,
-/// so its one slot has a user of its own, who may be another project's next.
+/// Checks world-writable directories and System V shared memory. A root agent gives each slot its
+/// own user, and the slot's next job may belong to another project.
 #[test]
 fn what_a_job_left_outside_of_its_folders() {
     if !nix::unistd::geteuid().is_root() {
@@ -69,7 +70,8 @@ fn a_process_of_an_earlier_step_that_writes_into_its_command_files() {
     assert_eq!(ran.said, "none none\n", "{}", ran.log);
 }
 
-/// A person's: it needs what the person's user may do. Only a file of the source says so.
+/// A developer's local job may need a setuid program such as `sudo`, even if only a source file
+/// mentions the program.
 #[test]
 fn a_program_that_gains_rights_beside_a_cached_step() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };

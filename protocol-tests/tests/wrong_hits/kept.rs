@@ -1,11 +1,13 @@
-//! What is kept, and comes back, is what the step made.
+//! Tests that the outputs stored in the cache and restored from it are exactly what the step
+//! produced.
 
 use steading_protocol_tests::machine::{Machine, Story, Then, cached};
 
 use super::{STORY, check};
 use crate::STEAD;
 
-/// No tree holds them, so nothing is kept, and the agent lives on.
+/// The directories are nested too deeply for a stored tree. The step must not be cached, and the
+/// agent must not crash.
 #[test]
 fn a_thousand_folders_within_each_other() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -55,7 +57,7 @@ fn what_is_written_to_the_devices_of_a_log() {
     });
 }
 
-/// A step may do more than a sandbox lets it: then it runs without one.
+/// A step that does something the sandbox forbids runs without a sandbox and is not cached.
 #[test]
 fn a_step_that_works_around_the_workspace() {
     for step in [
@@ -139,7 +141,7 @@ fn a_path_that_a_step_wrote_down_is_there_in_the_next() {
     });
 }
 
-/// Of the step's output, and of the source.
+/// Corrupts the blob of a step's output in one case, and the blob of a source file in the other.
 #[test]
 fn a_blob_that_rotted_on_the_disk() {
     for (word, script) in

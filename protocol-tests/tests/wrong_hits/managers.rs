@@ -1,11 +1,13 @@
-//! Tools as people's machines have them: behind shims, by a variable, by the links of a virtual environment.
+//! Tests tools that are installed as on developers' machines: behind version manager shims, through
+//! environment variables, or through the symlinks of a virtual environment.
 
 use steading_protocol_tests::machine::{Machine, Story, Then, cached};
 
 use super::check;
 use crate::STEAD;
 
-/// The system has a `story`, and so has `/srv/one`, where it needs what stands beside it.
+/// Installs two versions of a tool named `story`, and a shim. One version is in `/usr/bin`. The
+/// other is in `/srv/one` and needs a file from its own `lib` directory.
 const TOOLS: &str = r#"mkdir -p /srv/one/bin /srv/one/lib /srv/manager/shims; echo one > /srv/one/lib/version
 program() { printf '#!/bin/sh\n%s\n' "$2" > $1; chmod +x $1; }
 program /usr/bin/story 'echo of the system'
@@ -15,7 +17,7 @@ program /srv/manager/shims/story '/srv/one/bin/story || /usr/bin/story'
 
 const UPGRADE: &str = "echo two > /srv/one/lib/version";
 
-/// The same steps, with the first cached as a whole.
+/// Like `cached`, but uses `cache: true` instead of declaring inputs and outputs.
 fn whole(script: &str) -> String {
     cached(script).replace("{inputs: [in.txt], outputs: [out.txt]}", "true")
 }

@@ -1,5 +1,5 @@
-//! What changes while a step runs, or is answered by others, is in no key: such a result is
-//! not given to the next.
+//! Tests inputs that no cache key can cover: files that change while a step runs, and responses
+//! from servers. Such results must not be reused.
 
 use std::io::{BufRead as _, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener};
@@ -10,13 +10,13 @@ use steading_protocol_tests::ports::kept_port;
 
 use crate::STEAD;
 
-/// For how long a step sleeps while something happens, seconds: a time by which it is known,
-/// for no other process of the machine sleeps for as long.
+/// Returns a unique sleep duration in seconds. The test finds the sleeping step's process by this
+/// argument.
 fn time(test: u32) -> String {
     format!("0.7{}{test}", std::process::id())
 }
 
-/// Whether a step sleeps.
+/// Defines the shell function `sleeps`, which tests whether the step's `sleep` process is running.
 const SLEEPS: &str = "sleeps() { grep -qs '[0]TIME' /proc/[0-9]*/cmdline; }";
 
 #[test]
@@ -46,7 +46,7 @@ fn a_tool_that_changes_and_is_put_back_while_the_step_runs() {
     assert_eq!(second.said, "one\n", "{}", second.log);
 }
 
-/// So soon after the first that what that one found may still be believed.
+/// The second step starts so soon that the agent might reuse the tool scan of the first step.
 #[test]
 fn a_tool_that_changes_between_two_cached_steps() {
     let first = "- run: sleep TIME; cat /opt/story/data > first.txt
@@ -56,8 +56,8 @@ fn a_tool_that_changes_between_two_cached_steps() {
     tool(&time(2), "while sleeps; do sleep 0.01; done", &steps);
 }
 
-/// The first run finds `one`, which becomes `two` once a step sleeps, and `when` is over; the
-/// second finds `one` again.
+/// Changes a tool's data from `one` to `two` during the first run, once a step is sleeping and the
+/// command `when` has finished. Then restores the data and asserts that the second run reads `one`.
 fn tool(time: &str, when: &str, steps: &str) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt; mkdir /opt/story; echo one > /opt/story/data");
@@ -75,7 +75,7 @@ fn tool(time: &str, when: &str, steps: &str) {
     assert_eq!(second.said, "one\n", "{}", second.log);
 }
 
-/// An earlier step left a process that writes into the workspace.
+/// A background process from an earlier step writes to the workspace.
 #[test]
 fn an_input_that_changes_while_the_step_runs() {
     for (test, cache) in [(3, "true"), (4, "{inputs: [in.txt], outputs: [out.txt]}")] {
@@ -99,7 +99,7 @@ fn an_input_that_changes_while_the_step_runs() {
     }
 }
 
-/// A server that an earlier step of this very job started: it is new in each run.
+/// An earlier step of the same job starts the server, so the response can differ in each run.
 #[test]
 fn the_answer_of_a_server_that_the_job_started() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
@@ -120,7 +120,8 @@ fn the_answer_of_a_server_that_the_job_started() {
     }
 }
 
-/// A socket among the machine's tools, behind which the answer changes: no step reaches it.
+/// A daemon's responses can change, so a cached step must not be able to reach a socket in a tool
+/// directory.
 #[test]
 fn the_answer_of_a_daemon_of_this_machine() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
@@ -129,7 +130,7 @@ fn the_answer_of_a_daemon_of_this_machine() {
     machine.sh("chmod 777 /opt/story/socket");
     std::thread::spawn(move || {
         for mut to in unix.incoming().flatten() {
-            // Who asked may be gone.
+            // The client may have disconnected.
             let _ = to.write_all(b"one\n");
         }
     });
@@ -140,8 +141,8 @@ fn the_answer_of_a_daemon_of_this_machine() {
     assert_eq!(ran.said, "nobody\n", "{}", ran.log);
 }
 
-/// A server that an earlier step started writes its log, while a cached step runs that does not
-/// touch it, but may. Lines are counted, so that a lost one is seen.
+/// A server from an earlier step appends to its log while a cached step runs that could modify the
+/// log but does not. The lines are numbered to reveal any loss.
 #[test]
 fn what_others_write_while_a_cached_step_runs() {
     let line = "(for it in $(seq 900); do echo $it >> out/server.log; sleep 0.02; done)";
@@ -168,7 +169,8 @@ fn what_others_write_while_a_cached_step_runs() {
     }
 }
 
-/// By what the step left running, which waits for the next step: for longer than it is waited for.
+/// The step leaves a background process that writes only during the next step, after the agent has
+/// stopped waiting for it.
 #[test]
 fn an_output_that_is_written_long_after_the_step_has_ended() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -186,7 +188,8 @@ fn an_output_that_is_written_long_after_the_step_has_ended() {
     }
 }
 
-/// As Gradle and compilers leave them. Nobody can ask it any more, so nothing is waited for.
+/// Gradle and some compilers leave such daemons behind. No client can reach the daemon after the
+/// step, so the agent does not wait for it.
 #[test]
 fn a_server_that_a_cached_step_leaves() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
@@ -204,7 +207,8 @@ until [ -e up ]; do sleep 0.01; done; echo hi > out.txt"
     });
 }
 
-/// It is told to by a job, and is no process of the job's: so does Docker for `docker run`.
+/// The job has a daemon start the service, as with `docker run`, so the service is not one of the
+/// job's processes.
 #[test]
 fn the_answer_of_a_service_that_a_daemon_started_for_the_job() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -218,7 +222,7 @@ fn the_answer_of_a_service_that_a_daemon_started_for_the_job() {
             let mut word = String::new();
             let read = BufReader::new(&asked).read_line(&mut word);
             let serving = listen(service);
-            // Who asked may be gone.
+            // The client may have disconnected.
             let _ = read.and_then(|_| asked.write_all(b"it is up\n"));
             std::thread::spawn(move || {
                 if let Ok((mut to, _)) = serving.accept() {

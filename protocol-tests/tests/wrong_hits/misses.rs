@@ -1,4 +1,5 @@
-//! What does not matter: a cache that never hits is never wrong, and of no use.
+//! Tests that irrelevant changes do not cause cache misses. A cache that never hits would be
+//! correct but useless.
 
 use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline};
 
@@ -60,7 +61,8 @@ fn the_runs_number_in_the_workflows_env() {
     }
 }
 
-/// Two jobs at once, so in two slots: what is executed once is enough.
+/// Two concurrent jobs use different slots and temporary directories, but the step must execute
+/// only once.
 #[test]
 fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -78,7 +80,8 @@ fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
     assert_eq!((ran.said.as_str(), ran.executed, ran.hit), ("mine\nmine\n", 1, 1), "{}", ran.log);
 }
 
-/// Two files with dates of their own, written by a step that prints the run's number.
+/// A step whose script contains the run number writes two input files with different modification
+/// times.
 #[test]
 fn the_runs_number_in_an_earlier_script() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -95,7 +98,8 @@ fn the_runs_number_in_an_earlier_script() {
     });
 }
 
-/// One file has no order, whatever the step ran that wrote it.
+/// A single generated input has no modification order relative to other generated files, so the
+/// script that wrote it is irrelevant.
 #[test]
 fn the_time_in_the_script_that_made_an_input() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -110,7 +114,7 @@ fn the_time_in_the_script_that_made_an_input() {
     });
 }
 
-/// As Fedora ships sudo: whoever is not root can run it, and nobody can read it.
+/// Fedora installs `sudo` like this: non-root users can execute the binary but cannot read it.
 #[test]
 fn a_file_is_touched_beside_a_program_that_may_not_be_read() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };

@@ -1,5 +1,6 @@
-//! Whatever changes on a machine or in a job, a cached step's result is the one that it would
-//! have without a cache; and where nothing changed that matters, it is a hit.
+//! Tests that the step cache never returns a wrong result. Whatever changes on the machine or in
+//! the job, a cached step must produce the same result as an uncached step. If nothing relevant
+//! changed, the step must be a cache hit.
 
 mod alike;
 mod jobs;
@@ -20,16 +21,18 @@ use steading_protocol_tests::machine::{Machine, Story, Then, cached};
 
 use crate::STEAD;
 
-/// Nothing happens between the runs.
+/// The default scenario: nothing changes between the two runs, and the second run is a cache hit.
 const STORY: Story<'_> = Story { before: "true", steps: "", between: "true", then: Then::Hit };
 
-/// Tells the story of one cached step, whose script writes `out.txt`, on a machine of its own.
+/// Runs a scenario on a fresh isolated machine, with one cached step whose `script` writes
+/// `out.txt`.
 fn check(before: &str, script: &str, between: &str, then: Then) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.tell(&Story { before, steps: &cached(script), between, then });
 }
 
-/// Shell that makes each run one of a user who is not root; none where users get no sandboxes.
+/// Returns a setup script that makes every run use a non-root user. Returns `None` if such users
+/// cannot create sandboxes.
 fn as_a_user(machine: &Machine) -> Option<String> {
     let user = "setpriv --reuid 4711 --regid 4711 --groups 4711,4712";
     if machine.sh(&format!("{user} unshare --user --mount true || echo no")) == "no\n" {

@@ -1,18 +1,20 @@
-//! A cached step calls the program that any other step calls.
+//! Tests that a cached step resolves a command through PATH to the same binary as an uncached step.
 
 use steading_protocol_tests::machine::{Machine, Story, Then, cached};
 
 use super::check;
 use crate::STEAD;
 
-/// Prints its own name, as a program of `/srv/mine` and of `/usr/bin`.
+/// Installs a tool named `story` in both `/srv/mine` and `/usr/bin`. Each copy prints its own
+/// directory.
 const TWO_TOOLS: &str = "mkdir /srv/mine
 for it in /srv/mine /usr/bin; do
   printf '#!/bin/sh\\necho %s\\n' $it > $it/story; chmod +x $it/story
 done
 ";
 
-/// Whoever says docker sees the machine's own paths, and hands them on to others.
+/// A job that mentions `docker` sees the host's real paths, because it may pass them to the
+/// container engine.
 #[test]
 fn a_path_that_a_cached_step_writes_down_leads_there_in_every_job() {
     for more in ["", "; echo docker > /dev/null"] {
@@ -47,7 +49,7 @@ fn a_folder_of_path_before_or_after_those_of_the_system() {
     );
 }
 
-/// As fnm has it.
+/// The version manager fnm adds a directory under `/run` to PATH.
 #[test]
 fn a_folder_of_path_below_one_that_is_empty_for_the_step() {
     let tools = TWO_TOOLS.replace("/srv", "/run");
@@ -59,7 +61,7 @@ fn a_folder_of_path_below_one_that_is_empty_for_the_step() {
     );
 }
 
-/// Of the workspace, as a shell finds it there.
+/// As in a shell, such an entry is resolved relative to the workspace.
 #[test]
 fn an_entry_of_path_that_is_relative_or_empty() {
     for path in [".:$PATH", "$PATH:"] {
@@ -94,7 +96,8 @@ fn tools_that_the_job_put_on_path_itself() {
     }
 }
 
-/// Does what pyenv does, as far as the story goes: its program says which Python, its shims ask it.
+/// Installs a minimal imitation of pyenv: a shim calls the `pyenv` script, which selects the Python
+/// version.
 const PYENV: &str = r#"mkdir -p home/.pyenv/shims home/.pyenv/bin; cd home/.pyenv
 echo 3.1 > version
 for it in 3.1 3.2; do
@@ -126,8 +129,8 @@ fn the_python_that_the_source_asks_pyenv_for() {
     });
 }
 
-/// One cached step, then something happens, then the same step again: all in one job, so soon that
-/// what was found of the machine may still be believed.
+/// Runs a cached step, the command `between`, and the same step again in one job. The steps are so
+/// close that the agent might reuse its earlier scan of the machine.
 fn twice(machine: &Machine, before: &str, script: &str, between: &str) {
     let step = cached(&format!("{script} > out.txt 2>&1 || echo none > out.txt"));
     machine.tell(&Story {
@@ -163,7 +166,8 @@ fn the_job_asks_pyenv_for_another_python() {
     twice(&machine, PYENV, "python3", "echo 3.2 > .python-version");
 }
 
-/// The program stands beside the folder, or in it, or among the machine's.
+/// The symlink's target is next to the PATH directory, in the workspace, or elsewhere on the
+/// machine.
 #[test]
 fn programs_that_a_jobs_folder_of_path_links_to() {
     for (target, made) in [

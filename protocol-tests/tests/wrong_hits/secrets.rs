@@ -1,14 +1,16 @@
-//! What a job masks is nowhere in what it leaves: not in a store, a log, a file of the slot's.
+//! Tests that a masked value appears in nothing that a job leaves behind: the stores, the logs and
+//! the slot's files.
 
 use steading_protocol_tests::found::found;
 use steading_protocol_tests::machine::{Machine, cached, pipeline};
 
 use crate::STEAD;
 
-/// Never in a pipeline: steps get it from the machine.
+/// The secret value. Steps read it from a file on the machine, so that it does not appear in the
+/// workflow's text.
 const TOKEN: &str = "Vq8Rk3Jz0Wm5Tb7Yc2Nd";
 
-/// Masks it, and gives it to the steps behind.
+/// A step that masks the token and exports it to later steps as `T`.
 const MASK: &str = "
 - run: |
     T=$(cat /srv/token); echo \"::add-mask::$T\"; echo \"T=$T\" >> \"$GITHUB_ENV\"
@@ -53,7 +55,7 @@ fn a_cached_step_that_prints_it_and_keeps_it_in_other_spellings() {
 #[test]
 fn a_cached_step_that_masks_what_it_was_given_as_the_last_it_does() {
     let mask = "printf '::add-mask::%s' \"$(cat token)\"";
-    // Whoever writes there runs again without a cache.
+    // A step that writes to the home directory is executed again without caching.
     for script in [mask.to_owned(), format!("touch ~/left; {mask}")] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         machine.sh(&format!("echo x > src/in.txt; echo {TOKEN} > /srv/token"));
@@ -111,7 +113,7 @@ fn a_cached_step_that_masks_what_it_made() {
     }
 }
 
-/// Nobody knew that it is one when the first step got it.
+/// The value is not yet known to be secret when the first cached step receives it as an input.
 #[test]
 fn an_input_that_a_cached_step_masks() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -142,7 +144,8 @@ fn names_and_links_with_it_among_the_inputs() {
     }
 }
 
-/// Runs steps behind one that masks the token, twice: it is neither printed nor left anywhere.
+/// Runs `MASK` followed by `steps` twice, and asserts that the token is neither printed nor stored
+/// anywhere.
 fn check(steps: &str) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh(&format!("echo x > src/in.txt; echo {TOKEN} > /srv/token"));

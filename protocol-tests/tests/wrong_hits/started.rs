@@ -1,5 +1,5 @@
-//! How an agent was started is in no key, so a cached step must not notice it: a hit says what
-//! an execution would say.
+//! Tests that a cached step cannot observe how its agent was started. The agent's limits, signal
+//! dispositions and environment are not part of the cache key.
 
 use steading_protocol_tests::machine::{Machine, cached, pipeline};
 
@@ -31,8 +31,10 @@ fn signals_variables_and_input_of_an_agent() {
     ]);
 }
 
-/// Runs scripts with an agent that is started plainly, then with one that is started in all
-/// these ways: on the same state, and on a new one.
+/// Each case is a script and a shell command that changes how the agent starts.
+///
+/// Runs all scripts with a normal agent first. Then applies all the changes, and asserts that the
+/// cache hit prints the same output as an execution with an empty cache.
 fn check(cases: &[(&str, &str)]) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");

@@ -1,4 +1,5 @@
-//! Tools compare dates: those of a cached step's inputs and outputs must tell them the same.
+//! Tests that the modification times of a cached step's inputs and outputs lead tools such as make
+//! to the same decisions as without a cache.
 
 use steading_protocol_tests::machine::{Machine, Story, Then};
 
@@ -27,7 +28,8 @@ fn make(steps: &str) {
     });
 }
 
-/// As `tar` and `zip` do: the second had begun before the step.
+/// `tar` and `zip` round modification times down to a whole second, which can precede the start of
+/// the step.
 #[test]
 fn make_sees_what_was_dated_to_the_second() {
     make(
@@ -39,7 +41,7 @@ fn make_sees_what_was_dated_to_the_second() {
     );
 }
 
-/// Of another second, for Python knows no smaller time.
+/// The edit waits for the next second, because Python compares modification times in whole seconds.
 #[test]
 fn python_sees_an_edit_of_the_same_size() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
@@ -59,7 +61,8 @@ fn python_sees_an_edit_of_the_same_size() {
     });
 }
 
-/// Many files, so that their order matters; a cached build restored is as new as a real one.
+/// Creates a Makefile with many inputs, so that the order of modification times matters. Restored
+/// outputs must look as up to date as built outputs.
 const MANY: &str = "for it in $(seq 200); do echo $it > src/$it.in; done
 printf 'app: $(patsubst %%.in,%%.o,$(wildcard *.in))\\n\\tcat $^ > app\\n%%.o: %%.in\\n\\tcp $< $@\\n' > src/Makefile";
 
@@ -97,7 +100,8 @@ fn outputs_keep_the_dates_that_a_step_gave_them() {
     });
 }
 
-/// As reproducible archives, SOURCE_DATE_EPOCH and `touch -r` make them. Contents are of one size.
+/// Reproducible archives, `SOURCE_DATE_EPOCH` and `touch -r` all produce identical timestamps. The
+/// two contents also have the same size.
 #[test]
 fn an_output_of_the_date_that_another_had_before() {
     let tar = "mkdir -p src/lib; for it in 1 2; do
@@ -129,7 +133,8 @@ done; mv v?.tar src; rm -r src/lib";
     }
 }
 
-/// In the second run all is a hit, and the source is of another checkout.
+/// In the second run every step is a cache hit, and the sources come from a new checkout with new
+/// timestamps.
 #[test]
 fn a_copy_that_is_as_old_as_what_it_was_copied_from() {
     let Some(machine) = Machine::new(STEAD, &["make"]) else { return };

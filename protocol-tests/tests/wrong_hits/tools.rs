@@ -1,4 +1,4 @@
-//! What a step sees of the machine, and its key must cover.
+//! Tests that the cache key covers every tool and system file that a step can read.
 
 use steading_capabilities::skip;
 use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline};
@@ -84,7 +84,7 @@ fn a_file_of_a_tool_that_is_written_by_its_other_name() {
          mkdir /opt/story /srv/pool
          mount --bind own/sdk /opt/story; mount --bind own/pool /srv/pool",
     );
-    // While the agent goes on, which has looked at its tools a moment ago.
+    // Change the tool while the agent is running, just after it has scanned its tools.
     let step = cached("cat /opt/story/data > out.txt");
     let ran = machine.run(
         "cached",
@@ -136,8 +136,9 @@ fn an_attribute_of_a_tools_file() {
     });
 }
 
-/// Keeps a mapping: no date tells of its second write, where there is no disk to write it to.
-/// The first was long enough ago for the date to be believed.
+/// A script that writes to a file twice through a memory mapping. On tmpfs, the second write does
+/// not update the modification time. The test waits until the first write is old enough for the
+/// agent to trust its timestamp.
 const MAPPING: &str = "import mmap, os, time
 file = open('/opt/story/data', 'r+b')
 data = mmap.mmap(file.fileno(), 0)
@@ -163,7 +164,7 @@ fn a_file_that_is_written_through_a_memory_mapping() {
     });
 }
 
-/// Two images that hold `data`, with one and the same date for all in them.
+/// Builds two SquashFS images with different contents in `data` and identical timestamps.
 const IMAGES: &str = "for it in one two; do
   mkdir $it; echo $it > $it/data; touch -d @1000000000 $it $it/data
   mksquashfs $it $it.img -no-progress -quiet -mkfs-time 1000000000 -all-time 1000000000
@@ -192,7 +193,7 @@ fn an_image_of_the_source_in_the_place_of_another() {
     }
 }
 
-/// The agent is no root here, so the step has its groups.
+/// The agent is not root in this test, so the step inherits the agent's supplementary groups.
 #[test]
 fn a_tool_of_a_group_that_the_agent_is_in() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -230,7 +231,7 @@ fn what_is_mounted_over_a_tool() {
     }
 }
 
-/// No step is told what `setarch` tells the agent.
+/// Steps do not inherit the fake kernel version that `setarch` gives the agent.
 #[test]
 fn the_kernel_that_an_agent_believes_to_have() {
     check("true", "uname -r > out.txt", "echo 'AS=\"setarch --uname-2.6\"' > start", Then::Hit);

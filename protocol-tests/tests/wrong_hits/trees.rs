@@ -1,8 +1,8 @@
-//! Random build trees, edited between the steps that build them: what is cached is no other
-//! than what is not, in any file, mode, exit code or line that is printed.
+//! Builds random source trees, with random edits between the build steps. Files, modes, exit codes
+//! and output must be the same with and without the cache.
 //!
-//! `STEADING_TREES_SEED` is the first seed, 1 where nobody says it, and always printed;
-//! `STEADING_TREES_SECONDS` is how long it goes on.
+//! `STEADING_TREES_SEED` sets the first seed (default 1), and every seed is printed.
+//! `STEADING_TREES_SECONDS` sets the test's duration.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,16 +13,17 @@ use steading_protocol_tests::machine::{Machine, Ran, pipeline, without_cache};
 
 use crate::STEAD;
 
-/// How long new trees are begun where nobody says so, seconds.
+/// Default number of seconds during which new trees are started.
 const SECONDS: usize = 12;
 
-/// Most steps that change something, or build.
+/// Maximum number of edit and build steps in a workflow.
 const STEPS_MAX: u64 = 9;
 
-/// Words in sources. All are of one length, so that an edit need not change a file's size.
+/// Words used in source files. They have equal lengths, so that an edit can leave a file's size
+/// unchanged.
 const WORDS: [&str; 4] = ["one", "two", "six", "ten"];
 
-/// Makes the source. Some of it depends on `PICK`, a few digits.
+/// A script that creates the source tree. The test replaces `HOW` with compiler options.
 const SOURCE: &str = r##"rm -rf src; mkdir -p src/src/deep src/inc/v1 src/inc/v2 src/pkg/sub; cd src
 for it in a b deep/c; do
   printf '#include "h.h"\n#include "v.h"\nconst char *%s = "one" H V;\n' ${it#*/} > src/$it.c
@@ -54,10 +55,10 @@ build/folder:
 END
 "##;
 
-/// How objects are made: with headers that the compiler noted, or that nobody did.
+/// The alternative compiler options for producing object files.
 const HOW: [&str; 3] = ["-E -P", "-c", "-E"];
 
-/// Says what there is: kinds, modes, link targets and contents.
+/// A final step that prints the workspace's file types, modes, symlink targets and content hashes.
 const LOOK: &str = r#"
 - run: |
     find . -mindepth 1 -name __pycache__ -prune -o -print0 | sort -z | xargs -0 stat -c '= %A %N'
@@ -70,10 +71,10 @@ const LOOK: &str = r#"
     done
     echo '= OUTCOMES'"#;
 
-/// Files that Python compiles.
+/// The edited source files that Python compiles to bytecode.
 const PYTHON: [&str; 2] = ["pkg/leaf.py", "pkg/sub/leaf.py"];
 
-/// Whether any of it is there does not matter.
+/// Scripts that rename or swap files and directories. The paths do not have to exist.
 const SWAPS: [&str; 4] = [
     "mv inc/v1 t; mv inc/v2 inc/v1; mv t inc/v2",
     "mv src/deep src/other || mv src/other src/deep",
@@ -81,7 +82,7 @@ const SWAPS: [&str; 4] = [
     "mv build/a.o build/b.o; mv src src2 && mkdir src && mv src2/* src && rmdir src2",
 ];
 
-/// What is edited and copied.
+/// The files that steps edit and copy.
 const FILES: [&str; 10] = [
     "src/a.c",
     "src/b.c",
@@ -95,7 +96,7 @@ const FILES: [&str; 10] = [
     "pkg/sub/leaf.py",
 ];
 
-/// A step: its script, and what is said of its cache.
+/// A step's script and its `cache` setting.
 #[derive(Clone, Debug)]
 struct Step {
     script: String,
@@ -115,7 +116,7 @@ fn random_trees_are_built_alike_with_and_without_a_cache() {
         machine.sh(&SOURCE.replace("HOW", one_of(&mut dice, &HOW)));
         let steps: Vec<Step> =
             (0..=dice.below(STEPS_MAX)).map(|index| step(&mut dice, index)).collect();
-        // Another pipeline that begins alike.
+        // Also generate a second workflow that starts with the same steps.
         let shared = dice.below(steps.len() as u64 + 1) as usize;
         let mut others = steps[..shared].to_vec();
         others.extend((0..3).map(|index| step(&mut dice, STEPS_MAX + 1 + index)));
@@ -130,7 +131,8 @@ fn random_trees_are_built_alike_with_and_without_a_cache() {
     println!("{} trees", seed - first as u64);
 }
 
-/// Runs the steps with a cache twice, and without one: what differs, if anything does.
+/// Runs the steps once without the cache and twice with it. Returns an error that describes any
+/// difference.
 fn compare(machine: &Machine, steps: &[Step]) -> Result<(), String> {
     let pipeline = pipeline(&text(steps));
     let plain = machine.run("plain", &without_cache(&pipeline));
@@ -139,8 +141,8 @@ fn compare(machine: &Machine, steps: &[Step]) -> Result<(), String> {
         if (cached.code, &cached.said) != (plain.code, &plain.said) {
             return Err(format!("{when}: {}", difference(&cached, &plain)));
         }
-        // What failed is not kept; nor then what Python compiled, which holds the time of its
-        // source, so that it is another input for what comes behind.
+        // Failed steps are not cached, so they execute again. If Python runs uncached, later steps
+        // may miss too, because bytecode contains its source's modification time.
         let failed = plain.said.lines().last().map_or(0, |last| last.matches("failure").count());
         let python =
             |step: &Step| (step.cache.is_none() || failed > 0) && step.script.contains("python3");
@@ -152,7 +154,8 @@ fn compare(machine: &Machine, steps: &[Step]) -> Result<(), String> {
     Ok(())
 }
 
-/// The same failure with fewer steps, as far as one pass finds it.
+/// Shrinks a failing workflow by trying to remove each step once. Returns the failure and the
+/// remaining steps.
 fn shortened(machine: &Machine, mut steps: Vec<Step>, mut why: String) -> String {
     for index in (0..steps.len()).rev() {
         let mut fewer = steps.clone();
@@ -194,18 +197,19 @@ fn step(dice: &mut Dice, index: u64) -> Step {
 
 fn build(dice: &mut Dice) -> Step {
     if dice.chance(1, 12) {
-        // Folders and files that were there, under new names and with their dates.
+        // Rename existing files and directories, which preserves their modification times.
         let script = one_of(dice, &SWAPS).to_owned();
         return Step { script, cache: Some("true") };
     }
-    // Lines in an order of their own, without those that tell the time or that there was nothing to do.
+    // Sort the output, and drop the lines about timestamps and up-to-date targets.
     let said = "2>&1 | grep -v -e 'in the future' -e 'Clock skew' -e 'up to date' | sort | sed \"s,$PWD/,,; s/Makefile:[0-9]*/Makefile/; s/^/= /\"; exit ${PIPESTATUS[0]}";
     let (file, word) = (one_of(dice, &FILES), one_of(dice, &WORDS));
     let script = match dice.below(14) {
         0 => format!("python3 main.py {said}"),
-        // Dates that do not tell what is new.
+        // The next cases set modification times that do not reflect when the content changed.
         4 => format!("mkdir -p build/copies; cp -p {file} build/copies || true"),
-        // With dates to the nanosecond: whole seconds are another order in each run.
+        // The POSIX format keeps nanoseconds. With whole seconds, the files' order would vary
+        // between runs.
         5 => "mkdir -p build/copies; tar cf - --format=posix inc config | tar xf - -C build/copies"
             .to_owned(),
         6 => format!("mkdir -p build; echo {word} > build/small; touch -d @1000000000 build/small"),
@@ -213,13 +217,14 @@ fn build(dice: &mut Dice) -> Step {
             "mkdir -p build; echo {word} > build/t; touch -r {file} build/t || true; mv build/t build/small"
         ),
         8 => format!("mkdir -p build; echo {word} > build/later; touch -d '+2 hours' build/later"),
-        // Variables, named here or where nobody says.
+        // Read environment variables, either in the script itself or in a file that the script does
+        // not name.
         9 => "mkdir -p build; echo $WORD > build/word".to_owned(),
         10 => "mkdir -p build; for it in *.inc; do . ./$it; done".to_owned(),
         1 => "mkdir -p build; python3 main.py > build/python.txt".to_owned(),
         2 => format!("make build/a.o {said}"),
         3 => format!("make {said}"),
-        // What fails must not decide what else is made.
+        // Use `-k`, so that a failing target does not affect which other targets are built.
         _ => format!("make -k -j3 --output-sync {said}"),
     };
     let cache = match dice.below(4) {
@@ -230,8 +235,8 @@ fn build(dice: &mut Dice) -> Step {
     Step { script, cache }
 }
 
-/// Python takes a file for the one that it compiled if size and second are the same, with and
-/// without a cache. So each edit is of a second of its own.
+/// Gives each edit of a Python file a modification time in a distinct second. Even without a cache,
+/// Python reuses bytecode if the source's size and second are unchanged.
 fn of_another_second(edit: String, index: u64) -> String {
     let edited = PYTHON.iter().filter(|file| edit.contains(*file));
     let touched =
@@ -239,7 +244,7 @@ fn of_another_second(edit: String, index: u64) -> String {
     touched.fold(edit.clone(), |all, touch| all + &touch)
 }
 
-/// One change, as people and tools make them between two builds.
+/// Returns a script for one random change that a developer or tool might make between builds.
 fn edit(dice: &mut Dice) -> String {
     let file = one_of(dice, &FILES);
     let other = one_of(dice, &FILES);
@@ -250,7 +255,8 @@ fn edit(dice: &mut Dice) -> String {
         7 => format!("touch {file}"),
         8 => format!("touch -d '2001-01-01 UTC' {file}"),
         9 => format!("touch -d '+1 hour' {file}"),
-        // Kept with its date, changed, and later put back.
+        // Back up a file with its modification time and edit the original. The next case restores
+        // the backup.
         10 => format!(
             "mkdir -p old; cp -p {file} old/$(basename {file}); sed -i 's/one/{new}/' {file}"
         ),
@@ -266,12 +272,13 @@ fn edit(dice: &mut Dice) -> String {
             &["rm -rf build", "rm -f build/a.o", "rm -f build/gen.h", "touch build/app"],
         )
         .to_owned(),
-        // Who is denied something is tried again without a cache, and says all twice.
+        // Keep `gen.sh` executable. A step that gets a permission error is retried without the
+        // cache and prints its output twice.
         17 if file == "gen.sh" => "chmod 755 gen.sh".to_owned(),
         17 => format!("chmod $(({}00 + 44)) {file}", one_of(dice, &["6", "7"])),
         19 => "mkdir -p empty/folder; mv pkg/sub/leaf.py t; cp t pkg/sub/leaf.py; rm t".to_owned(),
         18 => format!("echo {}={new} >> $GITHUB_ENV", one_of(dice, &["WORD", "OTHER"])),
-        // What differs is replaced, as by a checkout of another commit.
+        // Replace only the files whose content differs, as a checkout of another commit does.
         _ => format!(
             "for it in {file} {other}; do
   [ -e $it ] || continue
@@ -286,7 +293,8 @@ fn one_of<'a>(dice: &mut Dice, all: &[&'a str]) -> &'a str {
     all[dice.below(all.len() as u64) as usize]
 }
 
-/// Lines that only one of the two has, or how often; the whole where these are the same.
+/// Describes the lines whose counts differ between the two runs. If only the order differs, returns
+/// both complete outputs.
 fn difference(cached: &Ran, plain: &Ran) -> String {
     let mut lines: BTreeMap<&str, i32> = BTreeMap::new();
     cached.said.lines().for_each(|line| *lines.entry(line).or_default() += 1);

@@ -1,11 +1,11 @@
-//! A variable counts wherever it is read: in the script, in a file that this one names, and in one
-//! that nobody named.
+//! Tests that an environment variable affects a cached step wherever it is read: in the script, in
+//! a file that the script names, or in a file that nothing names.
 
 use steading_protocol_tests::machine::{Machine, cached, pipeline};
 
 use crate::STEAD;
 
-/// Reads a variable in a file that no other file names.
+/// Creates a build script that reads variables in a file that it includes only through a glob.
 const BUILD: &str = "echo 'for it in *.inc; do . ./$it; done' > src/build.sh
 echo 'echo \"1.0+${NUMBER-dev}\"; [ -z \"$KEY\" ] || echo with a key' > src/version.inc; echo x > src/in.txt";
 
@@ -29,7 +29,7 @@ fn the_runs_number() {
     }
 }
 
-/// A compiler reads its own, which no file names.
+/// A compiler reads variables such as `CFLAGS` although no file mentions them.
 #[test]
 fn options_beside_the_runs_number_and_what_is_only_called_like_it() {
     for (value, want) in [
@@ -72,7 +72,8 @@ fn a_secret() {
     }
 }
 
-/// It may be needed by what nobody can look into.
+/// The log must list the withheld variables, because a binary that the agent cannot inspect may
+/// need them.
 #[test]
 fn people_are_told_what_a_step_does_not_get() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };

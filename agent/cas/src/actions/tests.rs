@@ -1,3 +1,5 @@
+//! Tests of the on-disk action cache: scopes, persistence, missing blobs, corruption and eviction.
+
 use steading_model::DigestFunction::{Blake3, Sha256};
 use steading_proto::reapi_digest;
 use tempfile::TempDir;
@@ -46,7 +48,7 @@ fn a_result_whose_blobs_are_missing_is_neither_taken_nor_given() {
     actions.update("main", Blake3, &ACTION, &entry).unwrap();
     lose(actions.store(), &output);
     assert_eq!(actions.get("main", Blake3, &ACTION).unwrap(), None);
-    // It is gone for good: the blob alone does not bring it back.
+    // The lookup deleted the entry, so restoring the blob does not produce a hit.
     actions.store().put(Blake3, b"out").unwrap();
     assert_eq!(actions.get("main", Blake3, &ACTION).unwrap(), None);
 }
@@ -94,7 +96,7 @@ fn a_corrupt_entry_is_a_miss() {
         assert_eq!(actions.get("main", Blake3, &ACTION).unwrap(), None);
         assert!(!path.exists());
     }
-    // An entry under another's name is as bad.
+    // A valid entry stored under the wrong key also counts as corrupt.
     fs::write(&path, &bytes).unwrap();
     let other = actions.path("other", Blake3, &ACTION);
     fs::create_dir_all(other.parent().unwrap()).unwrap();

@@ -1,5 +1,8 @@
-//! A client that was turned away of late sends a large message's length, and waits a moment for a refusal before it
-//! sends the rest, as with HTTP's `Expect: 100-continue`. Else tries in vain take the line from those that are served.
+//! The client side of the memory budget.
+//!
+//! After a recent rejection, a client sends only the length prefix of a large message and waits
+//! briefly for another rejection before sending the rest, like HTTP's `Expect: 100-continue`.
+//! Otherwise rejected uploads would take bandwidth from admitted uploads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +20,14 @@ use super::layer::Lengths;
 use super::{BUSY, COPIES, LIGHT_BYTES_MAX};
 use crate::pieces::PREFIX_BYTES;
 
-/// For how long a refusal is remembered: longer than from one to the next.
+/// How long a rejection is remembered. This exceeds the interval between two retries.
 const BUSY_FOR: Duration = Duration::from_secs(6);
 
-/// A refusal that takes longer costs what is sent meanwhile.
+/// How long to wait for a rejection after sending the length prefix. If the rejection arrives
+/// later, the bytes sent in the meantime are wasted.
 const REFUSAL_WAIT: Duration = Duration::from_millis(300);
 
-/// When a client's server last had no room. Clones share it.
+/// Records when the server last rejected a call as busy. Clones share the record.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refused(Arc<Mutex<Option<Instant>>>);
 

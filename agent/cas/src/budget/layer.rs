@@ -1,4 +1,5 @@
-//! Weighs calls as they come. It stands in front of whatever collects a message.
+//! Server middleware that charges incoming calls to the memory budget. It must run before any layer
+//! that buffers a message.
 
 use std::sync::Arc;
 
@@ -14,16 +15,16 @@ use super::{Account, Budget, Payer};
 use crate::compression::{ENCODING, expanded_bytes_max};
 use crate::pieces::{Holding, MESSAGE_BYTES_MAX, PREFIX_BYTES};
 
-/// How the paths of the methods end that carry blobs, or long lists of them.
+/// Path suffixes of the gRPC methods that carry blobs or long lists of digests.
 const WRITE: &str = ".ByteStream/Write";
 const OF_BLOBS: [&str; 5] =
     [WRITE, "/FindMissingBlobs", ".ByteStream/Read", "/BatchUpdateBlobs", "/BatchReadBlobs"];
 
-/// A server's end, as a layer.
+/// Server middleware that charges each call to `budget`.
 #[derive(Clone, Debug)]
 pub struct Weigh {
     pub budget: Budget,
-    /// None: this call is not weighed.
+    /// Identifies the caller of a request. Returning `None` exempts the call from the budget.
     pub payer: fn(&Request<Body>) -> Option<Payer>,
 }
 
@@ -33,7 +34,8 @@ impl Middleware for Weigh {
         let (budget, path) = (self.budget.clone(), request.uri().path());
         let is_of_blobs = OF_BLOBS.iter().any(|it| path.ends_with(it));
         let account = Arc::new(Account { budget, payer, is_of_blobs, held: <_>::default() });
-        // Its chunks shrink each in their own way, and it is not to be turned away halfway.
+        // The chunks of a compressed write vary in size. Reserve the maximum up front, so that the
+        // write is not rejected halfway through.
         let is_uneven = path.ends_with(WRITE) && request.headers().contains_key(ENCODING);
         let at_once = if is_uneven { compressed_as(MESSAGE_BYTES_MAX) as u64 } else { 0 };
         if let Err(busy) = account.fit(0).and_then(|()| account.fit(at_once)) {
@@ -45,7 +47,7 @@ impl Middleware for Weigh {
     }
 }
 
-/// The length that a compressed message counts as: half of what it may come to.
+/// The length charged for a compressed message: half of its maximum decompressed size.
 fn compressed_as(length: usize) -> usize {
     expanded_bytes_max(length) / 2
 }
@@ -59,16 +61,17 @@ fn weighed(body: Body, account: Arc<Account>) -> Body {
     })))
 }
 
-/// Finds the prefixes of messages, however frames cut them.
+/// Parses the length prefixes of gRPC messages, which may be split across HTTP/2 frames.
 #[derive(Default)]
 pub(super) struct Lengths {
     prefix: Vec<u8>,
-    /// Bytes until the next one begins.
+    /// Bytes remaining until the next prefix.
     rest: usize,
 }
 
 impl Lengths {
-    /// Of the messages whose prefixes end in these next bytes, the greatest length that one counts as.
+    /// Consumes `data` and returns the largest charged length among the messages whose prefixes end
+    /// in `data`.
     pub(super) fn greatest_in(&mut self, mut data: &[u8]) -> usize {
         let mut greatest = 0;
         while let Some([next, behind @ ..]) = data.get(self.rest..) {
@@ -87,7 +90,8 @@ impl Lengths {
     }
 }
 
-/// h2 takes a frame of any size, and has it long after the body has ended.
+/// Keeps the reservation alive until every response frame is dropped. h2 accepts frames of any
+/// size, and may hold a frame long after the body has ended.
 fn holding(body: Body, account: Arc<Account>) -> Body {
     Body::new(body.map_frame(move |frame| {
         frame.map_data(|piece| Bytes::from_owner(Holding { piece, _held: Arc::clone(&account) }))

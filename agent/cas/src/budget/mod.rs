@@ -45,45 +45,49 @@ use tonic::{Extensions, Status};
 pub(crate) use client::Refused;
 pub use layer::Weigh;
 
-/// The least that a budget has, bytes: the largest message fits.
+/// Minimum size of a budget, chosen so that the largest message fits.
 pub const BYTES_MIN: u64 = 64 << 20;
 
-/// In the metadata of a status: nothing is wrong, and there will be room.
+/// Status metadata key indicating that the server is healthy but temporarily out of memory budget.
 const BUSY: &str = "steading-busy";
 
-/// What a call weighs without a message: its task, headers and first buffers.
+/// Memory charged for a call before any message: its task, headers and initial buffers.
 const CALL_BYTES: u64 = 32 << 10;
 
-/// Blobs that weigh no more count as any other call: documents and short logs do not wait for layers.
+/// A blob transfer up to this weight is charged as an ordinary call, so documents and short logs do
+/// not wait behind container image layers.
 const LIGHT_BYTES_MAX: u64 = 256 << 10;
 
-/// Heavier ones are let in only where so much would be, or the lesser ones would take every gap.
+/// A blob transfer is admitted only if at least this much memory is available. Otherwise smaller
+/// transfers would take all freed memory and starve larger transfers.
 const GAP_BYTES_MIN: u64 = 8 << 20;
 
-/// For all else of one member, and for all of a connection without a certificate.
+/// Limits on calls other than blob transfers: per authenticated caller, and per connection without
+/// a client certificate.
 const MEMBER_BYTES_MAX: u64 = 256 << 20;
 const STRANGER_BYTES_MAX: u64 = 512 << 10;
 
-/// A message is there as it travels, and as it is worked on.
+/// Each message is in memory twice: in its wire format and decoded.
 const COPIES: u64 = 2;
 
-/// How long an answer waits for room at the server, and how long our clients ask again.
+/// How long the server waits for memory for a response, and how long our clients retry a busy
+/// server.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(3);
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-/// Between two tries: the first, which doubles, and the longest.
+/// Initial and maximum backoff between retries. The backoff doubles after each attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(40);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// How long it does that the log has told of a want of room.
+/// Minimum interval between log warnings about an exhausted budget.
 const TOLD_FOR: Duration = Duration::from_secs(60);
 
-/// Whose a call is.
+/// The caller to which a call's memory is charged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Payer {
-    /// By name, over however many connections.
+    /// An authenticated caller, identified by name across all of its connections.
     Member(String),
-    /// One connection.
+    /// A single connection without a client certificate.
     Stranger(std::net::SocketAddr),
 }
 
@@ -96,22 +100,22 @@ impl Payer {
     }
 }
 
-/// Of one server. Clones share it.
+/// The memory budget of one server. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Mutex<Books>>);
 
 #[derive(Debug)]
 struct Books {
-    /// For blobs, bytes.
+    /// Bytes currently available for blob transfers.
     free: u64,
-    /// Of these, for the first call of each.
+    /// Bytes of `free` that are reserved for callers with no blob transfer in progress.
     kept: u64,
-    /// Of those who have a call open.
+    /// Memory held by each caller that has an open call.
     held: HashMap<Payer, Weight>,
     told: Option<Instant>,
 }
 
-/// Bytes.
+/// Memory in bytes, split into blob transfers and other calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Weight {
     blobs: u64,
@@ -119,7 +123,7 @@ struct Weight {
 }
 
 impl Budget {
-    /// With so many bytes for blobs on their way, at least [`BYTES_MIN`].
+    /// Creates a budget of `bytes` for blob transfers. `bytes` must be at least [`BYTES_MIN`].
     pub fn new(bytes: u64) -> Self {
         Self(Arc::new(Mutex::new(Books {
             free: bytes,
@@ -129,7 +133,7 @@ impl Budget {
         })))
     }
 
-    /// What blobs leave of it now, bytes.
+    /// Returns the number of bytes currently available for blob transfers.
     pub fn free(&self) -> u64 {
         self.0.lock().free
     }
@@ -177,7 +181,7 @@ impl Books {
     }
 }
 
-/// What one call holds.
+/// The memory reserved by one call. Dropping the reservation releases the memory.
 #[derive(Debug)]
 struct Account {
     budget: Budget,
@@ -187,9 +191,10 @@ struct Account {
 }
 
 impl Account {
-    /// Makes room for a message of so many bytes, unless there has been a larger one.
+    /// Grows the reservation to fit a message of `message` bytes. The reservation never shrinks.
     fn fit(&self, message: u64) -> Result<(), Status> {
-        // What could never fit is too large for its method, which says so.
+        // Cap the charge for a message that could never fit, so that the gRPC method rejects the
+        // message as too large and the client does not retry.
         let bytes = (COPIES * message).min(self.payer.bytes_max() / 2);
         let mut held = self.held.lock();
         let then = match self.is_of_blobs && bytes > LIGHT_BYTES_MAX {
@@ -211,25 +216,28 @@ impl Drop for Account {
     }
 }
 
-/// What a call is told for which there is no room.
+/// Builds the status returned to a call that does not fit in the budget.
 pub fn busy(why: &str) -> Status {
     let mut status = Status::unavailable(why);
     status.metadata_mut().insert(BUSY, 1.into());
     status
 }
 
-/// Whether the server is well, and has no room for this call just now: no reason to leave it.
+/// Whether `status` means that the server is healthy but temporarily out of memory budget. A client
+/// should retry the same server instead of failing over.
 pub fn is_busy(status: &Status) -> bool {
     status.metadata().contains_key(BUSY)
 }
 
-/// Waits for room for so many bytes, if this call is weighed. Its request has been read.
+/// Waits until `bytes` can be reserved for a response, if the call is subject to a budget. Call
+/// this after the request has been read.
 pub(crate) async fn room_for(call: &Extensions, bytes: u64) -> Result<(), Status> {
     let Some(account) = call.get::<Arc<Account>>() else { return Ok(()) };
     while_busy(ANSWER_WAIT_MAX, || std::future::ready(account.fit(bytes))).await
 }
 
-/// Makes a call until the server has room for it. Only this one: those beside it are being served.
+/// Retries a call while the server is busy. Only this call is retried, because the client's
+/// concurrent calls may have been admitted.
 pub(crate) async fn in_turn<T, F: Future<Output = Result<T, Status>>>(
     ask: impl FnMut() -> F,
 ) -> Result<T, Status> {

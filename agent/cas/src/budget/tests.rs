@@ -1,4 +1,4 @@
-//! Real stores and services, behind a budget that is soon spent.
+//! Tests admission and release of memory, using real stores and services behind a small budget.
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
@@ -33,7 +33,7 @@ async fn nobody_holds_more_than_is_left_for_others_and_all_comes_back() {
     let open = ["a", "b", "c", "d", "e"].map(|who| stage.stall(who, WRITE, MIB));
     assert_eq!(open.each_ref().map(Vec::len), [11, 5, 3, 1, 1]);
     assert_eq!(stage.budget.free(), 22 << 20);
-    // Other calls have a bound of their own.
+    // Calls other than blob transfers have a separate limit.
     assert_eq!(stage.stall("a", TREE, 16 * MIB).len(), 7);
     drop(open);
     assert_eq!((stage.budget.free(), stage.budget.0.lock().held.len()), (BYTES_MIN, 0));
@@ -42,7 +42,7 @@ async fn nobody_holds_more_than_is_left_for_others_and_all_comes_back() {
 #[tokio::test(start_paused = true)]
 async fn transfers_wait_for_their_turn_for_longer_than_for_an_outage_and_small_ones_pass() {
     let stage = Stage::new();
-    // In a batch, and in a stream.
+    // These sizes cover both batched and streamed transfers.
     for (size, waits) in [(100, false), (MIB, true), (4 * MIB, true)] {
         let (up, down) = (vec![1; size], vec![2; size]);
         let sent = [stage.near.put(Blake3, &up).unwrap()];
@@ -170,7 +170,7 @@ impl Stage {
         Self { _dir: dir, near, far, budget, server: BoxCloneSyncService::new(server) }
     }
 
-    /// Of `a`.
+    /// Returns a client that is charged as caller `a`.
     fn blobs(&self) -> Blobs {
         let way = self.server.clone().map_err(|never| match never {});
         Blobs::Tiered { local: self.near.clone(), remote: RemoteBlobs::new(way, String::new()) }
@@ -181,7 +181,8 @@ impl Stage {
         self.server.clone().oneshot(request).map(Result::unwrap).boxed()
     }
 
-    /// As many calls as are let in, each with a message of this length that never comes.
+    /// Opens calls until one is rejected. Each call announces a message of `length` bytes but never
+    /// sends it.
     fn stall(&self, who: &'static str, path: &str, length: usize) -> Vec<Call> {
         Vec::from_iter((0..100).map_while(|_| {
             let first = Ok::<_, Status>(Frame::data(Bytes::from(prefix(0, length))));

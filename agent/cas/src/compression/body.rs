@@ -1,4 +1,5 @@
-//! The messages of a call, compressed or expanded one by one. One that stays as it is, is not copied.
+//! Compresses or decompresses the messages of a gRPC body one at a time. Unchanged messages are not
+//! copied.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -11,30 +12,35 @@ use tonic::{Code, Status};
 
 use crate::pieces::{Holding, PREFIX_BYTES, Pieces};
 
-/// Messages of so many bytes are compressed, and none is expanded to more. A batch of blobs fits.
+/// Only messages within this size range are compressed, and no message may decompress to more than
+/// the maximum. The maximum fits a batch of blobs.
 const PLAIN_BYTES_MIN: usize = 4 << 10;
 pub(super) const PLAIN_BYTES_MAX: usize = 4 << 20;
 
 const LEVEL: i32 = 1;
 
-/// On a faster line nothing is compressed. At 1 Gbit/s a program took longer so, at 100 Mbit/s less than half the time.
+/// Compression is skipped on links faster than this rate. In measurements, compression slowed the
+/// transfer of a binary at 1 Gbit/s, and more than halved the time at 100 Mbit/s.
 const FAST_BYTES_PER_S: f64 = 50e6;
 
-/// Of a long message so many samples of so many bytes are tried first: archives and layers do not shrink.
+/// Number and size of the samples that are compressed to test a long message first. Archives and
+/// container image layers do not compress.
 const SAMPLES: usize = 16;
 const SAMPLE_BYTES: usize = 2 << 10;
 
-/// No message is expanded to more than so many times its length, or a few kilobytes in many calls would take all memory.
-/// What shrinks further is filled up.
+/// Maximum ratio of decompressed to compressed size. Without this limit, many calls of a few
+/// kilobytes each could exhaust memory. The sender pads a message that compresses better.
 pub(super) const RATIO_MAX: usize = 16;
 
-// h2 ends a connection on which thousands of smaller frames wait to be read, as those of an empty disk image would.
+// h2 closes a connection that has thousands of unread frames smaller than 256 bytes. An empty disk
+// image would compress to such frames.
 const _: () = assert!(PLAIN_BYTES_MIN / RATIO_MAX >= 256);
 
-/// Begins a frame of zstd that is passed over: RFC 8878, 3.1.2.
+/// Magic number of a skippable zstd frame (RFC 8878, section 3.1.2), which is used for padding.
 const SKIPPABLE: u32 = 0x184D_2A50;
 
-/// Messages that a process compresses at once. Others go as they are: it is not the line that they would wait for.
+/// Limits how many messages this process compresses at once. Further messages are sent
+/// uncompressed, because the CPU is then the bottleneck instead of the network.
 static TURNS: Semaphore = Semaphore::const_new(16);
 
 pub(super) enum Change {
@@ -43,7 +49,7 @@ pub(super) enum Change {
 }
 
 pub(super) fn changed(body: Body, change: Change) -> Body {
-    // An error's headers have to end its stream.
+    // Leave an empty body unwrapped, because the headers of an error response must end the stream.
     if body.is_end_stream() {
         return body;
     }
@@ -56,9 +62,9 @@ pub(super) fn changed(body: Body, change: Change) -> Body {
 struct Messages {
     body: Body,
     change: Change,
-    /// Read and not yet changed.
+    /// Input that has been read but not yet transformed.
     come: Pieces,
-    /// What is left of the message that is being passed on.
+    /// The remaining bytes of the current output message.
     ready: Pieces,
     unsent: Option<Unsent>,
 }
@@ -91,7 +97,8 @@ impl Messages {
         })))
     }
 
-    /// Within a message, only trailers that tell of an error are passed on.
+    /// Handles the end of the input. A stream that ends in the middle of a message is an error,
+    /// unless its trailers already report one.
     fn end(&mut self, trailers: Option<Frame<Bytes>>) -> Result<Option<Frame<Bytes>>, Status> {
         let status =
             trailers.as_ref().and_then(Frame::trailers_ref).and_then(Status::from_header_map);
@@ -105,7 +112,7 @@ impl Messages {
     }
 }
 
-/// None where it is not worth it.
+/// Compresses a message. Returns `None` if the message should be sent uncompressed.
 async fn compress(mut message: Pieces) -> Option<Pieces> {
     message.advance(PREFIX_BYTES);
     let length = message.remaining();
@@ -138,12 +145,12 @@ fn samples(mut message: Pieces) -> Vec<u8> {
     samples
 }
 
-/// By a tenth at least.
+/// Compresses `plain`. Returns `None` if compression saves less than 10%.
 fn shrunk(plain: &[u8]) -> Option<Vec<u8>> {
     zstd::bulk::compress(plain, LEVEL).ok().filter(|it| it.len() <= plain.len() / 10 * 9)
 }
 
-/// What a compressed message of so many bytes may come to.
+/// The maximum allowed decompressed size of a compressed message of `length` bytes.
 pub(crate) fn expanded_bytes_max(length: usize) -> usize {
     PLAIN_BYTES_MAX.min(length.saturating_mul(RATIO_MAX))
 }
@@ -161,7 +168,7 @@ fn expand(mut message: Pieces) -> Result<Pieces, Status> {
 }
 
 fn framed(is_compressed: bool, mut bytes: Vec<u8>) -> Pieces {
-    // It may wait for a slow line.
+    // Release spare capacity, because the message may stay queued for a long time on a slow link.
     bytes.shrink_to_fit();
     let prefix = [&[u8::from(is_compressed)][..], &(bytes.len() as u32).to_be_bytes()].concat();
     Pieces::from([prefix.into(), bytes.into()])

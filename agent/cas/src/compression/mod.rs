@@ -8,7 +8,7 @@
 //! # Design
 //!
 //! - A sender skips compression while its link is fast, because compression slows a transfer down
-//!   on a fast link. `proto/src/tls/pace.rs` measures the link.
+//!   on a fast link. The TLS layer measures the link's speed.
 //! - REAPI's `compressed-blobs` is not used, because such uploads could not be resumed here.
 //! - tonic's own compression is not used, because it compresses every message, at level 3, on the
 //!   threads that also serve heartbeats.
@@ -24,8 +24,8 @@
 //! - If an older server has just replaced a newer server, it may receive a compressed request. It
 //!   rejects the request without reading it. The caller then gets a retryable error.
 //! - If a stream breaks, the incomplete message is not passed on.
-//! - A hostile message can expand only by a bounded factor, and the next message is not expanded
-//!   until the reader asks for it.
+//! - A hostile message can expand only by a bounded factor, and the next message is not
+//!   decompressed until the reader requests it.
 //! - Compressed sizes can leak secrets, so no compressed call carries the farm's secrets.
 
 mod body;
@@ -51,7 +51,7 @@ pub(crate) const ENCODING: &str = "grpc-encoding";
 const ACCEPTED: &str = "grpc-accept-encoding";
 const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
 
-/// How the paths begin that know of it. None is open to strangers.
+/// Path prefixes of the gRPC methods that support compression. All of them require authentication.
 const KNOWN: [&str; 4] = [
     "/build.bazel.remote.execution.v2.ContentAddressableStorage/",
     "/google.bytestream.ByteStream/",
@@ -59,26 +59,30 @@ const KNOWN: [&str; 4] = [
     "/steading.v1.Pipelines/ReadLog",
 ];
 
-/// Of these, the methods whose requests are compressed, and those whose answers are.
+/// The supported methods whose requests are compressed, and the methods whose responses are
+/// compressed.
 const UP: [&str; 3] = ["BatchUpdateBlobs", "Write", "AppendLog"];
 const DOWN: [&str; 3] = ["BatchReadBlobs", "Read", "ReadLog"];
 
-/// How long offers are not believed after a refusal: a balancer may have servers of two versions behind it.
+/// How long a client stops compressing after a server rejects a compressed request. A load balancer
+/// may have both old and new servers behind it.
 const REFUSED_PAUSE: Duration = Duration::from_secs(600);
 
-/// A client's end: what it knows of its server. Clones share that.
+/// The client side of compression, which tracks whether the server accepts zstd. Clones share this
+/// state.
 #[derive(Clone, Debug, Default)]
 pub struct Client(Arc<Mutex<Heard>>, Pace);
 
 #[derive(Debug, Default)]
 struct Heard {
-    /// By the last answer that was no error.
+    /// Whether the last successful response advertised zstd.
     is_offered: bool,
     refused_at: Option<Instant>,
 }
 
 impl Client {
-    /// Has `send` make the call.
+    /// Sends `request` through `send`, compressing the request and decompressing the response where
+    /// possible.
     pub fn call<E, F>(
         &self,
         request: Request<Body>,
@@ -122,10 +126,11 @@ impl Client {
     }
 }
 
-/// A server's end, as a layer.
+/// Server middleware that advertises zstd, decompresses requests and compresses responses.
 #[derive(Clone, Copy, Debug)]
 pub struct Offer {
-    /// Not within a machine: there it would only cost.
+    /// Whether to offer compression. Disabled for connections within one machine, where compression
+    /// only costs CPU time.
     pub is_made: bool,
 }
 
@@ -137,7 +142,7 @@ impl Middleware for Offer {
         let is_wanted = DOWN.contains(&method) && accepts(request.headers());
         let (mut head, body) = request.into_parts();
         let pace = head.extensions.get::<Peer>().map(|it| it.pace.clone()).unwrap_or_default();
-        // Or a leader, to whom the call is passed on, would compress it, too.
+        // Remove the header, or the leader would compress the response to a forwarded call as well.
         head.headers.remove(ACCEPTED);
         let body = expanded(&mut head.headers, body);
         let answer = next.call(Request::from_parts(head, body));

@@ -1,4 +1,5 @@
-//! Both ends, with each other, with older ones, and with tonic's own compression.
+//! Tests the client and server sides of compression against each other, against older versions, and
+//! against tonic's built-in compression.
 
 use std::convert::Infallible;
 
@@ -75,7 +76,8 @@ async fn tonic_reads_ours_and_we_read_tonics() {
     for (writes, change, reads) in
         [(None, Change::Compress(Pace::default()), zstd), (zstd, Change::Expand, None)]
     {
-        // Tonic does not fill the last one up.
+        // tonic does not pad highly compressible messages, so skip the last message when tonic is
+        // the sender.
         let said = said[..said.len() - usize::from(writes.is_some())].to_vec();
         let messages = tokio_stream::iter(said.clone().into_iter().map(Ok));
         let body = EncodeBody::new_client(ProstEncoder::default(), messages, writes, None);
@@ -116,7 +118,7 @@ async fn a_client_compresses_once_that_is_offered_and_outlasts_a_coordinator_tha
     assert_eq!(shrinks(&client, READ, old).await, Ok([false, false]));
     assert_eq!(shrinks(&client, WRITE, old).await, Ok([false, false]));
 
-    // Behind a balancer, one is asked and the other is sent to.
+    // Behind a load balancer, a new server advertises zstd and an old server receives the upload.
     for sent in [Err(Code::Unavailable), Ok([false, false])] {
         shrinks(&client, READ, new).await.unwrap();
         assert_eq!(shrinks(&client, WRITE, old).await, sent);
@@ -140,7 +142,7 @@ async fn who_asks_for_no_zstd_gets_none_and_nothing_is_expanded_for_a_stranger()
     assert_eq!(Status::from_header_map(refused.headers()).unwrap().code(), Code::Unimplemented);
 }
 
-/// Whether a text is shorter on its way up, and down.
+/// Returns whether the request and the response were compressed.
 async fn shrinks(client: &Client, path: &str, is_made: bool) -> Result<[bool; 2], Code> {
     let plain = framed(0, &text(9_000));
     let line = |request: Request<Body>| async move {
@@ -160,7 +162,7 @@ async fn shrinks(client: &Client, path: &str, is_made: bool) -> Result<[bool; 2]
     Ok(head.extensions.get::<[usize; 2]>().unwrap().map(|it| it < plain.len()))
 }
 
-/// Refuses what is compressed, as tonic's services do.
+/// Echoes the request. Like tonic's services, it rejects a compressed request.
 async fn echo(request: Request<Body>) -> Result<Response<Body>, Infallible> {
     Ok(match request.headers().contains_key(ENCODING) {
         true => Status::unimplemented("").into_http(),

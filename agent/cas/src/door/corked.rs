@@ -1,7 +1,8 @@
-//! A connection whose answers go out together.
+//! A connection wrapper that coalesces small writes, like `TCP_CORK`.
 //!
-//! HTTP/2 sends each frame by a call of its own, and tools take frames of 16 KiB: a third of what a door spent on a
-//! read went into the kernel. Here nothing is sent until the server has nothing more to do, or the buffer is full.
+//! The HTTP/2 server writes each frame with a separate system call, and build tools accept frames
+//! of 16 KiB. Without coalescing, the kernel accounted for a third of the cache proxy's cost of a
+//! read. This wrapper flushes only when the server is idle or the buffer is full.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,14 +13,15 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-/// What gathers at most, for each connection.
+/// Size of each connection's write buffer.
 const GATHERED_BYTES_MAX: usize = 256 << 10;
 
-/// The stream, as the server has it.
+/// The buffered stream that is passed to the server.
 #[derive(Debug)]
 pub(super) struct Corked<S>(Arc<Mutex<BufWriter<S>>>);
 
-/// Serves the stream so. The server must use it from the future that it answers, and from no other task.
+/// Runs `serve` on `stream` with coalesced writes. The server must use the stream only from the
+/// future that `serve` returns, and not from another task.
 pub(super) async fn over<S, E, F>(stream: S, serve: impl FnOnce(Corked<S>) -> F) -> Result<(), E>
 where
     S: AsyncWrite + Unpin,
@@ -35,7 +37,7 @@ where
         served = serve(Corked(Arc::clone(&stream))) => served,
         error = broken => return Err(error.into()),
     };
-    // Also what a server says to a request that it cannot read.
+    // Flush even after an error, so that the client receives the response to a malformed request.
     let sent = poll_fn(send).await;
     served.and(sent.map_err(E::from))
 }
@@ -67,7 +69,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         Pin::new(&mut *self.0.lock()).poll_write_vectored(context, bytes)
     }
 
-    /// Or the server would copy them first.
+    /// Returns true, because the server would otherwise copy its buffers before writing them.
     fn is_write_vectored(&self) -> bool {
         true
     }

@@ -1,7 +1,8 @@
-//! Caches that are GET and PUT of one archive under a key. Each entry is the result of an action with one output file.
+//! HTTP key-value caches (ccache, sccache, Gradle, Turborepo and Nx), which GET and PUT one archive
+//! per key. Each entry is stored as an action result with one output file.
 //!
-//! Tools fail their builds for much that a server may say: so a PUT is answered by exactly 200, also where nothing is
-//! kept, and whatever goes wrong with a GET is a 404. A body that breaks off is never kept.
+//! These tools fail a build on many HTTP statuses. A PUT therefore returns exactly 200 even if
+//! nothing was stored, and a failed GET returns 404. An interrupted upload is never stored.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -28,7 +29,7 @@ use crate::hash::{FUNCTION, digest_of};
 use crate::store::Store;
 use crate::tree::wire_digest;
 
-/// What paths begin with, and whose they are.
+/// URL path prefixes, and the tool that each prefix serves.
 const PATHS: [(&str, &str); 5] = [
     ("/ccache/", "ccache"),
     ("/sccache/", "sccache"),
@@ -37,12 +38,13 @@ const PATHS: [(&str, &str); 5] = [
     ("/v1/cache/", "nx"),
 ];
 
-/// What turbo says of an entry and wants to hear again: without its tag a signed one is a miss.
+/// Headers that Turborepo sends with an entry and expects back on a hit. Turborepo treats a signed
+/// entry without its tag as a miss.
 const KEPT_HEADERS: [&str; 4] =
     ["x-artifact-tag", "x-artifact-duration", "x-artifact-sha", "x-artifact-dirty-hash"];
 const HEADER_BYTES_MAX: usize = 1_024;
 
-/// sccache writes this when it starts, to see whether it may.
+/// The key that sccache writes at startup to test for write access.
 const PROBE: &str = ".sccache_check";
 
 /// The WebDAV response for a directory that exists. Without `getlastmodified`, sccache 0.16.0 never
@@ -52,10 +54,10 @@ const FOLDER: &str = "<D:multistatus xmlns:D=\"DAV:\"><D:response><D:href>/</D:h
     <D:getlastmodified>Sat, 01 Jan 2000 00:00:00 GMT</D:getlastmodified>\
     </D:prop><D:status>HTTP/1.1 200 OK</D:status></D:propstat></D:response></D:multistatus>";
 
-/// Read from the disk and written to it at once, bytes.
+/// Size of each disk read and write.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// How long a tool may say nothing within a request.
+/// Timeout for each frame of a request body.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 impl Door {
@@ -88,7 +90,7 @@ impl Door {
                 text(StatusCode::OK, "application/json", r#"{"status":"enabled"}"#)
             }
             ("PROPFIND", ..) => text(StatusCode::MULTI_STATUS, "application/xml", FOLDER),
-            // Without the header turbo leaves its token out of what follows.
+            // Without this header, Turborepo omits its token from later requests.
             ("OPTIONS", ..) => {
                 let (mut answer, allowed) =
                     (plain(StatusCode::OK), HeaderValue::from_static("Authorization"));
@@ -125,7 +127,8 @@ impl Door {
             ("PUT" | "DELETE", ..) | ("POST", "turbo", "events") => plain(StatusCode::OK),
             _ => plain(StatusCode::METHOD_NOT_ALLOWED),
         };
-        // Who is cut off while it writes calls that an error.
+        // Drain the request body, because tools report an error if the connection closes during an
+        // upload.
         while let Ok(Some(_)) = next(&mut body).await {}
         answer
     }
@@ -144,7 +147,7 @@ impl Door {
         let Ok(digest) = wire_digest(digest) else { return Ok(None) };
         let mut answer = Response::new(Body::empty());
         if is_head {
-            // It counts when it is taken.
+            // A HEAD request does not count as a hit. The download that follows does.
             self.farm.iter().for_each(|farm| farm.take_hit_back(false));
         } else {
             let opened = self.open(digest).await;
@@ -167,7 +170,8 @@ impl Door {
         Ok(Some(answer))
     }
 
-    /// Verified: these tools have no digest, and what is sent cannot be taken back.
+    /// Opens a blob after verifying its digest. These tools cannot verify the content themselves,
+    /// and bytes cannot be recalled once they are sent.
     async fn open(&self, digest: Digest) -> Result<Option<File>, ActionCacheError> {
         let open = |store: Store| {
             off_thread(move || match store.verify(FUNCTION, &digest)? {
@@ -185,7 +189,7 @@ impl Door {
         headers: &HeaderMap,
         body: &mut Incoming,
     ) -> Result<(), ActionCacheError> {
-        // Until it waits for the farm, or a result names it.
+        // Pin the blob until it is queued for upload or an action result references it.
         let store = self.front.store().keeping();
         let (bytes_max, own) = (store.bytes_max() / 2, store.clone());
         let mut writer = off_thread(move || own.writer(FUNCTION, None)).await?;
@@ -219,7 +223,8 @@ impl Door {
     }
 }
 
-/// `Bearer TOKEN`, or `Basic` with the token as anybody's password.
+/// Extracts the token from `Bearer TOKEN`, or from the password of `Basic` authentication with any
+/// user name.
 fn token_of(headers: &HeaderMap) -> Option<Vec<u8>> {
     let (scheme, said) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {

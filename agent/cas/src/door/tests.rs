@@ -1,3 +1,6 @@
+//! Tests the cache proxy's protocols, tokens, upload limit and statistics against an in-process
+//! farm.
+
 use bazel_remote_apis::build::bazel::remote::asset::v1 as asset;
 use bazel_remote_apis::google::protobuf::Timestamp;
 use parking_lot::Mutex;
@@ -34,7 +37,7 @@ async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does(
         assert_eq!(one.ask("PUT", path, &headers, body).await.0, 200, "{path}");
         assert!(one.ask("GET", path, BEARER, "").await.2 == body, "{path}");
         one.door.drained().await;
-        // As Gradle says it.
+        // Gradle uses basic authentication.
         let basic = "authorization: Basic YW55Om9wZW4tc2VzYW1l\r\n";
         let (status, head, found) = other.ask("GET", path, basic, "").await;
         assert!(
@@ -124,7 +127,7 @@ async fn a_damaged_copy_is_fetched_anew_for_the_first_who_reads_it_by_its_digest
     let farm = Farm::new();
     let (opened, channel) = farm.door(u64::MAX).await.grpc().await;
     let blobs = Blobs::Remote(RemoteBlobs::new(channel, TOKEN.into()));
-    // In a batch, and as a stream.
+    // These sizes cover both batched and streamed reads.
     for size in [100, 5 << 20] {
         let digest = blobs.put(vec![1; size].into()).await.unwrap();
         opened.door.drained().await;
@@ -152,7 +155,7 @@ async fn what_a_door_counts_is_what_the_tool_got() {
     for (method, key) in [("HEAD", "/gradle/a"), ("GET", "/gradle/a"), ("HEAD", "/gradle/b")] {
         assert_eq!(other.ask(method, key, BEARER, "").await.0, 200);
     }
-    // All stores, and no place for new ones.
+    // Delete every store, including the directories that new blobs would be written to.
     std::fs::remove_dir_all(farm.dir.path()).unwrap();
     for (method, want) in [("GET", 404), ("HEAD", 404), ("PUT", 200)] {
         assert_eq!(other.ask(method, "/gradle/b", BEARER, "").await.0, want, "{method}");
@@ -365,7 +368,7 @@ fn store_in(dir: &tempfile::TempDir) -> Store {
 }
 
 impl Opened {
-    /// Status, head and body.
+    /// Sends an HTTP request and returns the response's status, headers and body.
     async fn ask(
         &self,
         method: &str,

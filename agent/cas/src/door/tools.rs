@@ -1,23 +1,29 @@
-//! What tells each tool where a door is.
+//! The environment variables and configuration files that point each build tool at the cache proxy.
 
 use std::net::SocketAddr;
 
-/// Where a job's door is, `http://HOST:PORT`, and what opens it.
+/// Environment variables that hold the URL (`http://HOST:PORT`) and the token of a job's cache
+/// proxy.
 pub const URL_VARIABLE: &str = "STEADING_CACHE_URL";
 pub const TOKEN_VARIABLE: &str = "STEADING_CACHE_TOKEN";
 
-/// A build tool with a remote cache.
+/// A build tool that supports a remote cache.
 #[derive(Debug)]
 pub struct Tool {
     pub name: &'static str,
-    /// Files at the top of a source of which one shows that it is used.
+    /// Files in the root of a source tree, any of which indicates that the project uses this tool.
     pub signs: &'static [&'static str],
-    /// The variables by which somebody has told it of another cache; with `_` at the end, all that begin so. Without any,
-    /// jobs do not tell it of their door: its own files may say what does not go with that.
+    /// Environment variables indicating that the user has configured a different cache. A name that
+    /// ends in `_` is a prefix.
+    ///
+    /// If this list is empty, jobs do not configure the tool automatically, because the tool's own
+    /// configuration files might conflict with the proxy's settings.
     pub told_by: &'static [&'static str],
-    /// `{address}` and `{token}` stand for the door's, here and in `file`.
+    /// Environment variables to set. Here and in `file`, `{address}` and `{token}` are replaced
+    /// with the proxy's address and token.
     variables: &'static [(&'static str, &'static str)],
-    /// Where it has no variables for that: a file, and lines of it.
+    /// For a tool that environment variables cannot configure: the path of its configuration file
+    /// and the lines to add.
     file: Option<(&'static str, &'static str)>,
 }
 
@@ -52,7 +58,7 @@ const BUILDSTREAM: &str = "artifacts:
     push: true
 ";
 
-/// All that were tried.
+/// The build tools that have been tested with the cache proxy.
 pub const TOOLS: [Tool; 11] = [
     Tool::by_file("bazel", ("~/.bazelrc", BAZEL), &["MODULE.bazel", "WORKSPACE", ".bazelrc"]),
     Tool {
@@ -121,7 +127,8 @@ pub const TOOLS: [Tool; 11] = [
             ("RECC_CACHE_UPLOAD_LOCAL_BUILD", "1"),
             ("RECC_CACHE_UPLOAD_FAILED_BUILD", "false"),
             ("RECC_FALLBACK_TO_LOCAL", "1"),
-            // Else a header outside of the project changes, and the old object is a hit.
+            // Without this setting, a change to a header outside the project would still hit the
+            // stale object file.
             ("RECC_DEPS_GLOBAL_PATHS", "1"),
         ],
         file: None,
@@ -176,27 +183,29 @@ impl Tool {
         Self { name, signs, told_by: &[], variables: &[], file: Some(file) }
     }
 
-    /// Whether a variable of this name tells it of another cache.
+    /// Whether the environment variable `name` points this tool at a different cache.
     pub fn is_told_by(&self, name: &str) -> bool {
         self.told_by.iter().any(|it| name == *it || it.ends_with('_') && name.starts_with(it))
     }
 
-    /// What tells it of this door; none where only a file does.
+    /// Returns the environment variables that point this tool at the proxy. The list is empty for a
+    /// tool that needs a configuration file.
     pub fn variables(&self, address: SocketAddr, token: &str) -> Vec<(String, String)> {
         let all = self.variables.iter();
         all.map(|(name, value)| ((*name).to_owned(), fill(value, address, token))).collect()
     }
 
-    /// Where its lines belong.
+    /// Describes where the tool's configuration belongs: a file path, or the environment.
     pub fn place(&self) -> &'static str {
         self.file.map_or("the tool's environment", |(file, _)| file)
     }
 
-    /// Its configuration, for a shell or its file. The token has no `'`.
+    /// Returns the tool's configuration, as shell commands or as lines for its configuration file.
+    /// `token` must not contain `'`.
     pub fn lines(&self, address: SocketAddr, token: &str) -> String {
         let exports = self.variables(address, token).into_iter();
         let exports = exports.map(|(name, value)| format!("export {name}='{value}'\n"));
-        // These speak HTTP, and would ask a proxy for loopback.
+        // These tools use HTTP, and would send loopback requests through a configured HTTP proxy.
         let direct = ["no_proxy", "NO_PROXY"].into_iter().filter(|_| !self.told_by.is_empty());
         let direct = direct.map(|name| {
             format!(

@@ -1,4 +1,4 @@
-//! Entries as servers answer with them.
+//! Converts action cache entries to and from gRPC responses.
 
 use prost::Message as _;
 use steading_model::{Digest, RunId};
@@ -6,12 +6,13 @@ use steading_proto::{reapi, v1};
 
 use super::ActionEntry;
 
-/// Metadata of a hit: who wrote it, when, and for which run.
+/// Response metadata keys for a hit's writer, write time and run.
 const WRITER: &str = "steading-writer";
 const WRITTEN_MS: &str = "steading-written-ms";
 const RUN: &str = "steading-run";
 
-/// Largest result that is answered among many, bytes. Those of steps have some hundred.
+/// Maximum size of a result in a batch lookup response. A step's result is typically a few hundred
+/// bytes.
 const SMALL_BYTES_MAX: usize = 16 << 10;
 
 impl ActionEntry {
@@ -31,7 +32,7 @@ impl ActionEntry {
         }
     }
 
-    /// None where it makes no sense.
+    /// Converts one result of a batch lookup. Returns `None` if the result is malformed.
     pub(crate) fn from_found(found: v1::FoundResult) -> Option<(Digest, Self)> {
         let v1::FoundResult { action_digest, result, writer, written_ms, run_id } = found;
         let (result, run) =
@@ -42,7 +43,8 @@ impl ActionEntry {
         ))
     }
 
-    /// Where it came from travels beside the result, which is as its writer likes.
+    /// Builds a response that carries the provenance in gRPC metadata, because the writer controls
+    /// the content of the result itself.
     pub(crate) fn into_answer(self) -> tonic::Response<reapi::ActionResult> {
         let mut answer = tonic::Response::new(self.result);
         let run = self.run.map(|run| (RUN, run.to_string()));
@@ -55,7 +57,8 @@ impl ActionEntry {
         answer
     }
 
-    /// An earlier version tells nothing but the result.
+    /// Parses a response. An older server sends no provenance metadata, so those fields get default
+    /// values.
     pub(crate) fn from_answer(answer: tonic::Response<reapi::ActionResult>) -> Self {
         let (metadata, result, _) = answer.into_parts();
         let told = |name| metadata.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();

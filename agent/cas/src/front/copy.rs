@@ -1,4 +1,5 @@
-//! Blobs and results that go elsewhere as they are: into a new origin, or into another space.
+//! Bulk copies of blobs and action results: to a newly configured object store, or between cache
+//! namespaces.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,18 +16,18 @@ use crate::origin::OriginError;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeError};
 
-/// Blobs of a store that are sent to the origin, or copied, in one go.
+/// Maximum number of blobs that are uploaded or copied in one batch.
 const PUBLISH_MAX: usize = 1_000;
 
-/// Results of actions that are sent there at once.
+/// Maximum number of concurrent action result uploads.
 const ENTRIES_MAX: usize = 8;
 
-/// Blobs up to this many bytes are copied through memory, and share a sync.
+/// Blobs up to this size are copied through memory and share one disk sync.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 
 impl Front {
-    /// Sends all that the store has, of all spaces, results of actions as well: for a store that was
-    /// the origin so far. Returns how many blobs and results there are.
+    /// Uploads the blobs and action results of all namespaces, to migrate a local store to an
+    /// object store. Returns the number of blobs and the number of results.
     ///
     /// # Errors
     ///
@@ -40,7 +41,8 @@ impl Front {
         }
         for ((space, function), digests) in sorted {
             for some in digests.chunks(PUBLISH_MAX) {
-                // What was evicted meanwhile is nowhere, and was nobody's.
+                // Ignore blobs that were evicted after the listing. Only unreferenced blobs can be
+                // evicted.
                 self.of(space).publish(function, some.to_vec()).await?;
             }
         }
@@ -53,7 +55,8 @@ impl Front {
         Ok((all.len(), sent.into_iter().filter(|sent| *sent).count()))
     }
 
-    /// Sends what one file of the store's own action cache holds. False: it is no use.
+    /// Uploads one entry file of the local action cache. Returns false if the entry is invalid or
+    /// incomplete.
     async fn publish_entry(&self, file: PathBuf) -> Result<bool, ActionCacheError> {
         let actions = self.actions.clone();
         let Some(found) = off_thread(move || actions.read_file(&file)).await else {
@@ -62,18 +65,20 @@ impl Front {
         let Found { space, scope, function, action, entry } = found;
         match self.of(space).put_action(&scope, function, &action, entry).await {
             Ok(()) => Ok(true),
-            // A blob that it names was evicted: the action is executed again.
+            // A referenced blob was evicted. Skipping the entry only makes the action run again.
             Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Takes what this space lacks of these blobs from another, as far as that has them. Who asks
-    /// must have the right to read there. Durable when this returns.
+    /// Copies the given blobs from the namespace `from`, skipping blobs that this namespace already
+    /// has or that `from` lacks. The copies are durable on return.
+    ///
+    /// The caller must check that the client may read `from`.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub async fn copy_from(
         &self,
         from: Space,
@@ -90,12 +95,12 @@ impl Front {
         Ok(())
     }
 
-    /// Takes a tree likewise, where the other space has all of its folders. The root comes last, so
-    /// that a copy which broke off is not taken for whole.
+    /// Copies a tree from the namespace `from`, if that namespace has all of the tree's
+    /// directories. The root is copied last, so an interrupted copy does not look complete.
     ///
     /// # Errors
     ///
-    /// [`BlobsError`], where store or origin fail.
+    /// [`BlobsError`] if the local store or the object store fails.
     pub async fn copy_tree_from(
         &self,
         from: Space,
@@ -111,7 +116,7 @@ impl Front {
             }
             Err(TreeError::Store(error)) => return Err(error.into()),
             Err(TreeError::Missing(_)) => return Ok(()),
-            // What is wrong with it is said by whoever reads it here.
+            // Copy only the root of a malformed tree. The error is reported when the tree is read.
             Err(_) => (),
         }
         Ok(self.copy_from(from, function, vec![root]).await?)

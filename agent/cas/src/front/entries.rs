@@ -1,4 +1,4 @@
-//! Results of actions that were read or written not long ago.
+//! A short-lived in-memory cache of recently read or written action results.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,17 +8,17 @@ use steading_model::{Digest, DigestFunction, Space};
 
 use crate::entry::ActionEntry;
 
-/// What the kept results may weigh, bytes of their encoding.
+/// Maximum total size of the cached results, measured by their encoded size.
 const BYTES_MAX: usize = 32 << 20;
 
-/// How long a result is believed without a look into the origin: another coordinator may
-/// have written a newer one there.
+/// How long a cached result is served without checking the object store, where another coordinator
+/// may have replaced the result.
 pub(super) const FRESH: Duration = Duration::from_secs(10);
 
-/// What an entry weighs besides its result, bytes.
+/// Estimated memory overhead of an entry, excluding its result.
 const ENTRY_BYTES: usize = 200;
 
-/// Results in memory.
+/// Recently used action results, kept in memory.
 #[derive(Debug, Default)]
 pub(super) struct Entries(Mutex<Table>);
 
@@ -39,7 +39,7 @@ impl Entries {
 
     pub(super) fn insert(&self, key: Key, entry: &ActionEntry) {
         let mut table = self.0.lock();
-        // Its age counts from when it was read, not from when it was last wanted.
+        // Keep the original timestamp, so that repeated hits do not extend the entry's lifetime.
         if table
             .rows
             .get(&key)
@@ -50,7 +50,8 @@ impl Entries {
         table.remove(&key);
         let bytes = weight(entry);
         if table.bytes + bytes > BYTES_MAX {
-            // They are young: whatever is wanted again is read again.
+            // Entries are short-lived and can be read again, so clearing the whole table is good
+            // enough.
             *table = Table::default();
         }
         table.bytes += bytes;

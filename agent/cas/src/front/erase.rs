@@ -13,7 +13,7 @@ use crate::origin::{OriginError, Root};
 use crate::store::{Store, StoreError};
 use crate::tree::named;
 
-/// Most directories that are fetched and read in one batch.
+/// Maximum number of directories that are fetched and read in one batch.
 const DIRECTORIES_AT_ONCE: usize = 1_000;
 
 impl Front {
@@ -22,7 +22,7 @@ impl Front {
     ///
     /// # Errors
     ///
-    /// [`OriginError`]. Some of the blobs may be gone, and the call can be repeated.
+    /// [`DurableStoreError`]. Some of the blobs may be gone, and the call can be repeated.
     pub async fn erase(
         &self,
         digests: HashSet<Digest>,
@@ -36,11 +36,11 @@ impl Front {
         Ok(())
     }
 
-    /// The blobs of `digests` that none of `roots` reaches.
+    /// Returns the blobs of `digests` that are unreachable from `roots`.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub async fn unreached(
         &self,
         mut digests: HashSet<Digest>,
@@ -78,7 +78,7 @@ impl Front {
         off_thread(move || digests.iter().for_each(|it| store.erase(FUNCTION, it))).await;
     }
 
-    /// Makes the next lookup of these blobs ask the object store. An upload that overlaps an
+    /// Makes the next lookup of these blobs query the object store. An upload that overlaps an
     /// erasure can record a blob as present after it is gone.
     pub fn doubt_presence(&self, digests: &[Digest]) {
         if let Some(origin) = self.origin() {
@@ -103,7 +103,8 @@ impl Front {
     }
 }
 
-/// Returns `unreached` without the entries of `directories`, and their subdirectories.
+/// Removes the entries of `directories` from `unreached`. Returns the remaining digests and the
+/// subdirectories that were found.
 fn read_directories(
     store: &Store,
     directories: &[Digest],
@@ -112,7 +113,7 @@ fn read_directories(
     let mut below = HashSet::new();
     for directory in directories {
         let Some(bytes) = store.get(FUNCTION, directory)? else { continue };
-        // Nobody can read files through a malformed directory.
+        // A malformed directory makes no file reachable, so the error is ignored.
         let _ = named::in_folder(&bytes, &mut |digest, is_directory: bool| {
             unreached.remove(&digest);
             below.extend(is_directory.then_some(digest));

@@ -1,4 +1,5 @@
-//! Results of actions, wherever they are kept.
+//! The action cache of a tiered store. Depending on the configuration, results are stored on the
+//! local disk, in the object store, or on an upstream farm.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use steading_base::off_thread;
@@ -11,12 +12,15 @@ use crate::entry::{self, ActionEntry};
 use crate::hash::FUNCTION;
 use crate::tree;
 
-/// Entries that one call has under way from the origin.
+/// Maximum number of concurrent object store reads for one batch lookup.
 const READ_AT_ONCE: usize = 32;
 
 impl Front {
-    /// The result of an action, if it is known. Its blobs were durable when it was written, and the collector removes
-    /// results days before their blobs: so they are asked for only where one of the space was lately found to be gone.
+    /// Looks up an action's result.
+    ///
+    /// With an object store, the result's blobs are normally not checked: they were durable when
+    /// the result was written, and the garbage collector deletes results days before their blobs.
+    /// They are checked only if a blob of this namespace was recently found missing.
     ///
     /// # Errors
     ///
@@ -36,7 +40,8 @@ impl Front {
         };
         let key = (self.space(), scope.to_owned(), function, *action);
         let is_in_doubt = origin.is_in_doubt();
-        // Another coordinator may have replaced it, and that one must not go.
+        // After a blob loss, bypass the in-memory copy. Another coordinator may have replaced the
+        // entry, and a failed check of the stale copy would delete the replacement.
         if let Some(entry) = entries.get(&key).filter(|_| !is_in_doubt) {
             return Ok(Some(entry));
         }
@@ -48,7 +53,7 @@ impl Front {
             Ok(entry) if !is_in_doubt => Some(entry),
             Ok(entry) => match Box::pin(self.check(function, &entry.result)).await {
                 Ok(()) => Some(entry),
-                // The action is executed again.
+                // Report a miss, so that the action runs again.
                 Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => None,
                 Err(error) => return Err(error),
             },
@@ -67,7 +72,7 @@ impl Front {
         Ok(found)
     }
 
-    /// [`ActionCache::find`](crate::ActionCache::find), wherever results are kept.
+    /// Like [`ActionCache::find`](crate::ActionCache::find), for any backing tier.
     pub(crate) async fn find(
         &self,
         scope: &str,
@@ -85,11 +90,12 @@ impl Front {
         Ok(all.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
     }
 
-    /// Remembers the result of an action. Durable when this returns, but for a door.
+    /// Stores an action's result. The result is durable on return, except in a cache proxy, which
+    /// uploads in the background.
     ///
     /// # Errors
     ///
-    /// [`ActionCacheError::Incomplete`] where a blob that it names is nowhere.
+    /// [`ActionCacheError::Incomplete`] if a referenced blob is missing from every tier.
     pub async fn put_action(
         &self,
         scope: &str,
@@ -113,12 +119,12 @@ impl Front {
         Ok(())
     }
 
-    /// Counts the results of the scopes that are meant, and removes them if it `deletes`. Others who serve the same origin
-    /// answer with one for ten more seconds.
+    /// Counts the results whose scope matches `scope_filter`, and deletes them if `deletes` is set.
+    /// Other coordinators may serve a deleted result from memory for up to ten more seconds.
     ///
     /// # Errors
     ///
-    /// [`ActionCacheError`]; some may be gone.
+    /// [`ActionCacheError`]. Some results may already have been deleted.
     pub async fn forget(
         &self,
         is_meant: Box<dyn Fn(&str) -> bool + Send + Sync>,
@@ -141,8 +147,8 @@ impl Front {
         .await
     }
 
-    /// Whether everything that a result names is in the origin. What only this store has
-    /// is sent there.
+    /// Checks that the object store has every blob that `result` references, and uploads the blobs
+    /// that exist only locally.
     async fn check(
         &self,
         function: DigestFunction,

@@ -32,31 +32,37 @@ use crate::origin::OriginError;
 use crate::remote::RemoteBlobs;
 use crate::store::{Pin, Store};
 
-/// How long an answer may take: ccache gives up after ten seconds, and wants two. Blobs have a second more for
-/// so many bytes.
+/// Timeout for a request to the farm. ccache gives up after ten seconds and needs two requests. A
+/// download gets one extra second for every `SLOWEST_BYTES_A_SECOND` bytes.
 const ANSWER_MAX: Duration = Duration::from_millis(4_500);
 const SLOWEST_BYTES_A_SECOND: u64 = 256 << 10;
 
-/// Fetches at the same time share the line: each of those seconds lasts as many times as long as they are, up to this.
+/// Concurrent downloads share bandwidth, so their extra time is multiplied by the number of
+/// downloads, up to this factor.
 const SHARERS_MAX: usize = 16;
 
-/// For how long a farm that failed is not asked: twice as long each time in a row.
+/// Initial backoff after a failed request to the farm. The backoff doubles with each consecutive
+/// failure.
 const REST: Duration = Duration::from_secs(1);
 const DOUBLINGS_MAX: u32 = 7;
 
-/// How often what waits is offered, each time after a pause twice as long. An election is over by then.
+/// Maximum number of attempts for an upload. The delay doubles after each attempt, so the retries
+/// outlast a leader election.
 const TRIES_MAX: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// What may wait: blobs, and results by their encoded bytes. Blobs take half of the store at most.
+/// Limits of the upload queue: the number of blobs, and the total encoded size of results. Queued
+/// blobs are also limited to half of the local store.
 const BLOBS_MAX: usize = 500_000;
 const RESULT_BYTES_MAX: usize = 64 << 20;
 const RESULT_BYTES_MIN: usize = 512;
 
-/// Blobs of which it is remembered that they were sent, in some 8 MiB. Beyond that they count again.
+/// Maximum number of uploaded digests to remember, which takes about 8 MiB. A forgotten blob is
+/// charged to the upload limit again.
 const PAID_MAX: usize = 100_000;
 
-/// Blobs above so many bytes are sent each by itself, so many at once; and results.
+/// Blobs above this size are uploaded individually. The next two constants limit the concurrent
+/// uploads of blobs and of results.
 const LARGE_BYTES_MIN: u64 = 16 << 20;
 const UPLOADS_AT_ONCE: usize = 4;
 const RESULTS_AT_ONCE: usize = 32;
@@ -65,15 +71,15 @@ const TOO_MUCH: &str = "the job exceeded its cache upload limit";
 const TOO_FAST: &str =
     "pending uploads exceeded the upload queue's limits or half of this machine's blob store";
 
-/// How a door fared with its farm.
+/// Statistics of a cache proxy's requests to the farm.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fared {
     pub hits: u64,
     pub misses: u64,
-    /// Results that the farm took, and that it did not.
+    /// The number of results that the farm stored, and the number that it did not.
     pub kept: u64,
     pub lost: u64,
-    /// What went wrong last.
+    /// The most recent error.
     pub trouble: Option<String>,
 }
 
@@ -84,14 +90,15 @@ pub(crate) struct Upstream {
     store: Store,
     blobs: RemoteBlobs,
     actions: Actions,
-    /// What the farm answered a moment ago: tools ask whether there is something, and then for it.
+    /// Recent hits from the farm. Build tools often check that an entry exists and then request it.
     hits: Entries,
     queue: Mutex<Queue>,
-    /// Whether something waits, or is on its way.
+    /// Whether any upload is queued or in progress.
     is_busy: watch::Sender<bool>,
-    /// Failures in a row, and until when nothing is asked.
+    /// The number of consecutive failures, and the time at which the current backoff ends.
     resting: Mutex<(u32, Option<Instant>)>,
-    /// Each fetch under way holds one.
+    /// Each running download holds a reference, so the reference count tracks the number of
+    /// downloads.
     line: Arc<()>,
     pub(crate) fared: watch::Sender<Fared>,
 }
@@ -99,16 +106,19 @@ pub(crate) struct Upstream {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: Round,
-    /// Its blobs and pins are with who sends them.
+    /// The results of the batch that is being uploaded. The upload loop holds the batch's blobs and
+    /// pins.
     sent: Arc<HashMap<Key, ActionEntry>>,
     bytes_sent: u64,
-    /// What the door may still send.
+    /// Bytes remaining of the proxy's upload limit.
     bytes_left: u64,
-    /// Blobs that were taken off that, and when the farm last had them: tools ask about the same ones again and again.
+    /// Blobs already charged to `bytes_left`, with the time at which the farm last confirmed having
+    /// each blob. Build tools query the same blobs repeatedly.
     paid: HashMap<(DigestFunction, Digest), Option<Instant>>,
-    /// Results so far: an answer that was under way meanwhile may be older than one of them.
+    /// Number of results written so far. A lookup that overlaps a write is not cached, because its
+    /// response may be stale.
     puts: u64,
-    /// Why a blob was not taken, until that is told.
+    /// The reason why a blob was dropped from the queue. Cleared when the reason is reported.
     dropped: Option<&'static str>,
 }
 
@@ -130,7 +140,8 @@ impl Upstream {
         Self { store, blobs, actions, hits, queue, is_busy, resting, line, fared }
     }
 
-    /// Those of these that the store lacks. The others go to the farm, unless they are there.
+    /// Queues the locally stored blobs among `digests` for upload, unless the farm is known to have
+    /// them. Returns the digests that the local store lacks.
     pub(crate) async fn send(
         &self,
         function: DigestFunction,
@@ -148,7 +159,8 @@ impl Upstream {
                 return false;
             }
             let (bytes, price) = (waiting.bytes + digest.size, known.map_or(digest.size, |_| 0));
-            // The results that name it will be refused, and counted.
+            // Drop the blob. The farm will reject the results that reference it, and those
+            // rejections are counted.
             if blobs.len() >= BLOBS_MAX
                 || bytes + *bytes_sent > self.store.bytes_max() / 2
                 || price > *bytes_left
@@ -171,7 +183,7 @@ impl Upstream {
         lacked
     }
 
-    /// Those that the tool has to put.
+    /// Returns the digests that the build tool must upload.
     pub(crate) async fn missing(
         &self,
         function: DigestFunction,
@@ -186,8 +198,11 @@ impl Upstream {
         missing.unwrap_or(lacked)
     }
 
-    /// Brings what the farm has of these into the store, also while it rests: they are of hits that were served. Who is
-    /// told that such a blob is not there gives up; who hears of trouble tries again.
+    /// Downloads blobs from the farm into the local store.
+    ///
+    /// This ignores the backoff, because the blobs belong to hits that the proxy has already
+    /// reported. A failed download returns an error instead of a missing blob, because build tools
+    /// retry after an error but give up on a missing blob.
     pub(crate) async fn bring(
         &self,
         function: DigestFunction,
@@ -202,11 +217,12 @@ impl Upstream {
         let fetch = async {
             match self.blobs.named_by(function).fetch(&self.store, &lacked, None).await {
                 Err(BlobsError::Missing(_)) => {
-                    // The farm knows by now which of them name it.
+                    // The farm has now noticed the lost blob and will stop returning results that
+                    // reference it, so forget the cached hits.
                     self.hits.clear();
                     Ok(Ok(()))
                 }
-                // No fault of the farm's.
+                // A local disk error must not trigger the backoff for the farm.
                 Err(BlobsError::Store(error)) => {
                     self.trouble(in_one_line(&error));
                     Ok(Err(error.into()))
@@ -266,13 +282,14 @@ impl Upstream {
         self.is_busy.send_replace(true);
     }
 
-    /// Something that was put does not go to the farm.
+    /// Records that a written entry will not reach the farm.
     pub(crate) fn lose(&self, why: String) {
         self.trouble(why);
         self.count(|it| &mut it.lost);
     }
 
-    /// The tool did not get what was found.
+    /// Removes a counted hit whose content the build tool did not receive, and counts a miss if
+    /// `is_miss` is set.
     pub(crate) fn take_hit_back(&self, is_miss: bool) {
         self.fared.send_if_modified(|it| {
             (it.hits, it.misses) = (it.hits.saturating_sub(1), it.misses + u64::from(is_miss));
@@ -280,12 +297,12 @@ impl Upstream {
         });
     }
 
-    /// Until nothing waits any more.
+    /// Waits until no upload is queued or in progress.
     pub(crate) async fn drained(&self) {
         let _ = self.is_busy.subscribe().wait_for(|is_busy| !is_busy).await;
     }
 
-    /// Sends what is put, for ever.
+    /// Uploads queued blobs and results. This loop never returns.
     pub(crate) async fn run(&self) {
         let mut is_busy = self.is_busy.subscribe();
         while is_busy.wait_for(|is_busy| *is_busy).await.is_ok() {
@@ -299,10 +316,11 @@ impl Upstream {
                 }
                 (round, Arc::clone(&queue.sent))
             };
-            // Nobody waits for each of thousands.
+            // Once the farm is found unavailable, skip the rest of the batch instead of retrying
+            // thousands of uploads.
             let is_away = &Mutex::new(false);
             for (function, digests) in round.blobs {
-                // A large one that is refused takes no other with it.
+                // Upload large blobs individually, so that one rejection does not fail other blobs.
                 let (large, small): (Vec<_>, _) =
                     digests.into_iter().partition(|it| it.size > LARGE_BYTES_MIN);
                 let groups: Vec<Vec<Digest>> =
@@ -329,7 +347,8 @@ impl Upstream {
                 self.count(|it| if is_kept { &mut it.kept } else { &mut it.lost });
             };
             stream::iter(keys).for_each_concurrent(RESULTS_AT_ONCE, send).await;
-            // The farm could only say that something is missing.
+            // The farm's rejection mentions only a missing blob, so report why the blob was
+            // dropped.
             let is_refused = self.fared.borrow().lost > lost && !self.rests();
             let dropped = self.queue.lock().dropped.take_if(|_| is_refused);
             if let Some(why) = dropped {
@@ -338,7 +357,7 @@ impl Upstream {
         }
     }
 
-    /// Whether the farm took it.
+    /// Runs an upload with retries. Returns whether the farm accepted the upload.
     async fn offer<E: std::error::Error + 'static, F: Future<Output = Result<(), E>>>(
         &self,
         is_transient: impl Fn(&E) -> bool,
@@ -358,7 +377,7 @@ impl Upstream {
         false
     }
 
-    /// None: the farm rests, fails, or takes too long.
+    /// Sends a request to the farm. Returns `None` during a backoff, and after an error or timeout.
     async fn ask<T, E: std::error::Error + 'static>(
         &self,
         question: impl Future<Output = Result<T, E>>,
@@ -381,7 +400,7 @@ impl Upstream {
                 Err(error) => in_one_line(&error),
             },
             () = late => {
-                // It is there, and serves what is small.
+                // A busy farm is still reachable and serves small requests, so do not back off.
                 if self.blobs.is_busy() {
                     self.trouble("the farm has too many transfers in progress".to_owned());
                     return None;
@@ -398,7 +417,7 @@ impl Upstream {
         self.resting.lock().1.is_some_and(|until| Instant::now() < until)
     }
 
-    /// Those that fail together count once.
+    /// Starts a backoff. Failures during a backoff do not extend it.
     fn rest(&self) {
         if !self.rests() {
             let (failures, until) = &mut *self.resting.lock();
@@ -412,7 +431,7 @@ impl Upstream {
         self.fared.send_if_modified(|it| std::mem::replace(&mut it.trouble, why.clone()) != why);
     }
 
-    /// Wakes nobody.
+    /// Increments a counter without notifying subscribers.
     fn count(&self, which: impl FnOnce(&mut Fared) -> &mut u64) {
         self.fared.send_if_modified(|fared| {
             *which(fared) += 1;

@@ -1,4 +1,4 @@
-//! One at a time moves a blob or a pack.
+//! Per-object locks that prevent duplicate concurrent transfers of the same blob or pack.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use super::known::Key;
 use super::packs::Pack;
 
-/// What is being fetched, or sent in parts; who wants one of them as well waits.
+/// One lock for each download or multipart upload in progress. A second request for the same object
+/// waits for the lock.
 #[derive(Debug, Default)]
 pub(super) struct Moving(Mutex<HashMap<Wanted, Arc<tokio::sync::Mutex<()>>>>);
 
@@ -31,7 +32,7 @@ impl Moving {
     }
 }
 
-/// Wants one thing. The last to go forgets it.
+/// A reference to one transfer's lock. Dropping the last reference removes the lock from the table.
 pub(super) struct Alone<'a> {
     moving: &'a Moving,
     key: Wanted,
@@ -41,7 +42,8 @@ pub(super) struct Alone<'a> {
 impl Drop for Alone<'_> {
     fn drop(&mut self) {
         let mut table = self.moving.0.lock();
-        // The table's own, and this one, which goes before the next one counts.
+        // The two references are the table's and this one. This reference is dropped under the
+        // table's lock, so the next count is accurate.
         if Arc::strong_count(&std::mem::take(&mut self.lock)) <= 2 {
             table.remove(&self.key);
         }

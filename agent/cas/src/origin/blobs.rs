@@ -1,4 +1,4 @@
-//! Blobs on their way into the origin.
+//! Uploads blobs to the object store, and checks which blobs it already has.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -22,22 +22,26 @@ use crate::durable::{self, folders_above};
 use crate::hash::Hasher;
 use crate::store::{Store, StoreError, io_error};
 
-/// Blobs up to this many bytes travel in one piece, larger ones in parts of this size.
+/// Blobs up to this size are transferred in one request. Larger blobs are split into parts of this
+/// size.
 pub(super) const PART_BYTES: usize = 8 << 20;
 
-/// Parts of one blob on the way at once.
+/// Maximum number of parts of one blob that are transferred concurrently.
 pub(super) const PARTS_MAX: usize = 4;
 
-/// From more small blobs on than are asked for at once, they are looked for in packs alone.
+/// If a request has more small blobs than this, only the pack indexes are searched for them.
 const LOOSE_LOOKS_MAX: usize = TRANSFERS_MAX;
 
 impl Origin {
-    /// Those of the digests that are not here, each once, in the order given; the others stay for a day at least.
-    /// Of many small ones, those that are in no pack: to send them again costs less than to ask for each.
+    /// Returns the digests that the object store lacks, in input order and without duplicates. The
+    /// other blobs are safe from garbage collection for at least a day.
+    ///
+    /// If there are many small blobs, each one that is not in a pack is reported as missing,
+    /// because uploading them again is cheaper than checking each object.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn missing(
         &self,
         function: DigestFunction,
@@ -66,7 +70,8 @@ impl Origin {
         Ok(missing)
     }
 
-    /// Asks the origin itself, and wants nothing by that.
+    /// Queries the backend for missing blobs, bypassing the presence cache. Unlike `missing`, this
+    /// does not protect any blob from garbage collection.
     pub(super) async fn not_there(
         &self,
         function: DigestFunction,
@@ -76,7 +81,8 @@ impl Origin {
         let is_packed = |digest: &Digest| self.place_of(function, digest).is_some();
         let small = digests.iter().filter(|digest| self.may_be_packed(digest)).count();
         let has_news = small > 0;
-        // A few are asked for beside the news, which saves a round.
+        // With few small blobs, check their objects while the pack log is being read, which saves a
+        // round trip.
         let is_beside = !exactly && small <= LOOSE_LOOKS_MAX;
         if has_news && !is_beside {
             self.hear_news(function).await?;
@@ -88,7 +94,8 @@ impl Origin {
         }
         let look = |digest: Digest| async move {
             let found = self.size(&self.blob_path(function, &digest)).await?;
-            // Of another size: what a power cut left, or somebody's mistake.
+            // An object of the wrong size counts as missing. A power failure or a manual change can
+            // cause this.
             let found = found.filter(|(size, _)| *size == digest.size);
             Ok::<_, OriginError>(found.map(|(_, young)| (digest, young)))
         };
@@ -98,7 +105,8 @@ impl Origin {
         let news =
             async { if has_news && is_beside { self.hear_news(function).await } else { Ok(()) } };
         let (mut found, ()): (Vec<_>, ()) = tokio::try_join!(looks(loose), news)?;
-        // Their pack is gone by the news; they may have been put again since.
+        // The refreshed pack log may show that a blob's pack was deleted. The blob may have been
+        // uploaded separately since then.
         packed.retain(|digest| !is_packed(digest));
         found.extend(looks(packed).await?);
         let found: HashMap<Digest, bool> = found.into_iter().flatten().collect();
@@ -108,7 +116,7 @@ impl Origin {
         Ok(digests)
     }
 
-    /// The same origin, with the blobs and results of this space.
+    /// Returns a handle for the blobs and results in the cache namespace `space`.
     pub(crate) fn of(&self, space: Space) -> Self {
         Self(Arc::clone(&self.0), space)
     }
@@ -117,7 +125,7 @@ impl Origin {
         (self.1, function, *digest)
     }
 
-    /// These objects, which others have just put, are on the disk with their names when this returns.
+    /// Syncs objects that another writer has just created, along with their directory entries.
     async fn settle(&self, young: Vec<ObjectPath>) -> Result<(), OriginError> {
         let Some(dir) = self.0.dir.clone().filter(|_| !young.is_empty()) else { return Ok(()) };
         let at = dir.clone();
@@ -133,11 +141,12 @@ impl Origin {
         })
     }
 
-    /// Puts blobs whose digests the caller has computed from these very bytes.
+    /// Stores blobs without hashing them again, so the caller must have computed each digest from
+    /// these exact bytes.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`]; some blobs may be there.
+    /// [`DurableStoreError::Object`]. Some blobs may have been stored.
     pub(crate) async fn put(
         &self,
         function: DigestFunction,
@@ -185,12 +194,12 @@ impl Origin {
             .await
     }
 
-    /// Sends those of the store's blobs that are not here yet. Returns what the store
-    /// does not have either.
+    /// Uploads the blobs that the object store lacks from `store`. Returns the digests that `store`
+    /// lacks as well.
     ///
     /// # Errors
     ///
-    /// [`OriginError`]; some blobs may be there.
+    /// [`DurableStoreError`]. Some blobs may have been stored.
     pub(crate) async fn upload(
         &self,
         store: &Store,
@@ -228,7 +237,7 @@ impl Origin {
         }
     }
 
-    /// False: the store does not have it.
+    /// Uploads one blob in parts. Returns false if `store` has no intact copy of the blob.
     async fn upload_large(
         &self,
         store: &Store,
@@ -283,11 +292,12 @@ impl Origin {
         self.watched(path, read).await.map_err(|source| object_error("read", path, source))
     }
 
-    /// Removes an object that is not what its name says, by a second read as well: it may be the only copy.
+    /// Deletes a corrupt blob. A second read must confirm the corruption first, because the object
+    /// may be the only copy.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Busy`] where that finds it sound.
+    /// [`DurableStoreError::Busy`] if the second read finds the blob intact.
     pub(super) async fn discard(
         &self,
         function: DigestFunction,

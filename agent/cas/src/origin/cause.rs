@@ -1,5 +1,8 @@
-//! What `object_store` says, said once. Most of its errors repeat their source in their text, so that a
-//! chain of them has a server's answer five times; some hide it, and say `builder error`.
+//! Classifies and formats errors from the `object_store` crate, and retries transient errors.
+//!
+//! Most of the crate's errors repeat their source in their message, so printing the chain would
+//! show a server's response five times. Other errors hide their source behind a message such as
+//! `builder error`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -8,7 +11,7 @@ use std::{fmt, io};
 use nix::errno::Errno;
 use steading_base::causes;
 
-/// What a busy machine says, or a file server that is away.
+/// Error codes caused by an overloaded machine or an unreachable file server.
 const PASSING: [Errno; 7] = [
     Errno::EAGAIN,
     Errno::EINTR,
@@ -19,12 +22,13 @@ const PASSING: [Errno; 7] = [
     Errno::ETIMEDOUT,
 ];
 
-/// Before each further try of a request to a directory.
+/// The delays before each retry of a request to a directory store.
 const PAUSES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(100), Duration::from_millis(500)];
 
-/// Asks a directory again whose trouble passes, as a bucket's client does by itself: one failure in a hundred
-/// would fail every transfer of a thousand files.
+/// Retries a directory store request after a transient error, as the bucket clients already do
+/// internally. Without retries, a 1% failure rate would fail nearly every transfer of a thousand
+/// files.
 pub(super) async fn again<T, F: Future<Output = object_store::Result<T>>>(
     ask: impl Fn() -> F,
 ) -> object_store::Result<T> {
@@ -45,18 +49,20 @@ fn passes_at_a_directory(error: &object_store::Error) -> bool {
         && number.is_some_and(|it| PASSING.contains(&Errno::from_raw(it)))
 }
 
-/// Why a store of objects did not do it, in one line. Its source is what the system said, if anything.
+/// An `object_store` error that displays as one line without repetition. Its source is the
+/// underlying I/O error, if any.
 #[derive(Debug)]
 pub struct Cause(pub(super) object_store::Error);
 
 impl Cause {
-    /// Whether it stays until somebody does something. A bucket that is busy or out of reach comes back by itself.
+    /// Whether the error will persist until an operator intervenes. An overloaded or unreachable
+    /// bucket is expected to recover by itself.
     pub(crate) fn lasts(&self) -> bool {
         match &self.0 {
             object_store::Error::Generic { store: "LocalFileSystem", .. } => {
                 !passes_at_a_directory(&self.0)
             }
-            // A status of HTTP is told in words alone.
+            // The crate exposes the HTTP status only in the error's text.
             object_store::Error::Generic { .. } => {
                 let said = self.to_string();
                 said.contains("507 Insufficient Storage") || said.contains("QuotaExceeded")

@@ -1,23 +1,23 @@
 //! The garbage collector. It deletes action results that have not been used for a long time, and
 //! blobs that are unreachable.
 //!
-//! The collector handles one space (a project's namespace of blobs and results) at a time. It lists
-//! the blobs and marks every blob that is reachable from a GC root or an action result. It then
-//! lists the blobs again to sweep the unmarked blobs.
+//! The collector handles one cache namespace at a time. It lists the blobs and marks every blob
+//! that is reachable from a GC root or an action result. It then lists the blobs again to sweep the
+//! unmarked blobs.
 //!
 //! # Design
 //!
 //! - Marking is exact, so the collector can also report blobs that are missing. Marking needs nine
-//!   bytes of memory for each blob in the largest space.
-//! - The coordinator computes the roots from its state (`coordinator/src/collector.rs`). Roots are
-//!   not stored as objects. A feature that refers to blobs in a new way must add its roots there,
-//!   or its blobs are deleted.
-//! - The protocol in `origin/condemned.rs` keeps the collector from deleting a blob that a client
-//!   is writing or referring to. The alternative is to require that clients upload a blob again
-//!   within a time window after it is scheduled for deletion. That design is weaker: a client could
-//!   keep a blob alive only if it had a copy, and correctness would depend on comparing the clocks
-//!   of different machines.
-//! - `collect/simulation.rs` tests this code in virtual time, because the farm's simulator has no
+//!   bytes of memory for each blob in the largest namespace.
+//! - The coordinator computes the roots from its replicated state. Roots are not stored as objects.
+//!   A feature that refers to blobs in a new way must add its roots in the coordinator, or its
+//!   blobs are deleted.
+//! - The protocol in `gc_protocol` keeps the collector from deleting a blob that a client is
+//!   writing or referring to. The alternative is to require that clients upload a blob again within
+//!   a time window after it is scheduled for deletion. That design is weaker: a client could keep a
+//!   blob alive only if it had a copy, and correctness would depend on comparing the clocks of
+//!   different machines.
+//! - The `simulation` module tests this code in virtual time, because the farm's simulator has no
 //!   blobs.
 
 mod mark;
@@ -36,36 +36,39 @@ use super::condemned::{CLOSINGS, FOLDER, LIST, List, PARDONS, Version};
 use super::{Origin, OriginError, object_error, packs};
 use crate::store::Store;
 
-/// How old a blob is before it is condemned, and a list before its blobs are deleted.
+/// The minimum age of a blob before it becomes a deletion candidate, and of a candidate list before
+/// its blobs are deleted.
 const GRACE: Duration = Duration::from_secs(24 * 3_600);
 
-/// Most blobs of a list, of which every coordinator keeps 8 bytes in memory. Others wait for the next one.
+/// Maximum number of blobs in a candidate list. Every coordinator keeps 8 bytes per candidate in
+/// memory. Further blobs wait for the next list.
 const CONDEMNED_MAX: usize = 4_000_000;
 
-/// Blobs that are named of those that are missing.
+/// Maximum number of missing blobs that a report lists by digest.
 const NAMED_MAX: usize = 10;
 
-/// What a pass is to do.
+/// The mode of a garbage collection pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Counts what there is.
+    /// Only counts the stored blobs and results.
     Count,
-    /// Tells what [`Purpose::Collect`] would do, and what is reached and not there.
+    /// Reports what [`GcMode::Collect`] would delete, and which reachable blobs are missing.
     Tell,
-    /// The same, and reads all blobs. Those that are corrupt go, as whenever one is read.
+    /// Like `DryRun`, but also reads and verifies every blob. Corrupt blobs are deleted, as they
+    /// are on any read.
     Read,
     Collect,
 }
 
-/// What has to stay.
+/// A GC root: a blob or tree that must not be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Root {
     Blob(Digest),
-    /// A REAPI `Directory`, and all below it.
+    /// A REAPI `Directory` with all of its files and subdirectories.
     Tree(Digest),
 }
 
-/// So many blobs, of so many bytes together.
+/// A number of blobs and their total size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
     pub blobs: u64,
@@ -73,43 +76,45 @@ pub struct Amount {
 }
 
 impl Amount {
-    /// Counts one more.
+    /// Adds one blob to the totals.
     pub const fn add(&mut self, digest: &Digest) {
         self.blobs += 1;
         self.bytes = self.bytes.saturating_add(digest.size);
     }
 }
 
-/// What a pass found in one space.
+/// The statistics of a garbage collection pass for one cache namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Before it.
+    /// The blobs that were stored before the pass.
     pub stored: Amount,
     pub results: u64,
-    /// Of these, those that were not used for too long.
+    /// How many of `results` have expired because they were not used recently.
     pub results_old: u64,
-    /// Reached by nothing, and not due yet.
+    /// Unreachable blobs that are not yet due for deletion.
     pub unreached: Amount,
-    /// Deleted, or to be.
+    /// Blobs that were deleted, or that a dry run would delete.
     pub due: Amount,
-    /// Reached, and not there.
+    /// Number of reachable blobs that are missing.
     pub missing: u64,
-    /// The first ten of these.
+    /// The digests of the first ten missing blobs.
     pub missing_named: Vec<Digest>,
     pub corrupt: u64,
-    /// Reached and not there, in a store that may have evicted them. Not among the missing.
+    /// Number of reachable blobs that are absent from a store that is allowed to evict them. These
+    /// are not counted in `missing`.
     pub evicted: u64,
 }
 
 impl Tally {
-    /// Counts one more that is missing.
+    /// Records a missing blob.
     pub fn miss(&mut self, digest: Digest) {
         self.missing += 1;
         self.missing_named.extend((self.missing_named.len() < NAMED_MAX).then_some(digest));
     }
 }
 
-/// A pass that has begun. Its roots are to be taken from what is known after that.
+/// A garbage collection pass in progress. The caller must compute the GC roots after the pass has
+/// begun.
 #[derive(Debug)]
 pub struct Pass {
     origin: Origin,
@@ -117,22 +122,24 @@ pub struct Pass {
     results_for: Duration,
     projects: Option<BTreeSet<Space>>,
     copies: Option<Store>,
-    /// By the origin's own clock.
+    /// The start time of the pass, according to the object store's clock.
     now: SystemTime,
     version: Option<Version>,
-    /// What the last pass condemned, if that is due.
+    /// The previous pass's candidate list, if its grace period has ended.
     due: Option<List>,
-    /// What this one does, unless the last list has to stand for a while yet.
+    /// The candidate list that this pass builds. `None` while the previous list is still in its
+    /// grace period.
     next: Option<List>,
     pardons: sweep::Pardons,
 }
 
 impl Origin {
-    /// Begins a pass. Results stay for `results_for` after their last use.
+    /// Begins a garbage collection pass. Action results are kept for `results_for` after their last
+    /// use.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub async fn begin_pass(
         &self,
         purpose: Purpose,
@@ -140,7 +147,8 @@ impl Origin {
     ) -> Result<Pass, OriginError> {
         self.mounted().await?;
         let now = match self.now().await {
-            // One that takes no writes can still be looked at.
+            // Reading the store's clock requires a write. Fall back to the local clock, so that a
+            // read-only store can still be inspected.
             Err(_) if purpose != Purpose::Collect => SystemTime::now(),
             now => now?,
         };
@@ -149,7 +157,8 @@ impl Origin {
         let (mut due, mut next) = (None, None);
         if is_due && purpose != Purpose::Count {
             due = Some(self.read_list().await?);
-            // Or it is not known how old that one is.
+            // If the list was replaced during the read, the age of the list that was read is
+            // unknown.
             if self.list_version().await? != version {
                 return Err(OriginError::Busy(sweep::OVERTAKEN));
             }
@@ -182,27 +191,31 @@ impl Origin {
 }
 
 impl Pass {
-    /// How long it is until blobs can be deleted or condemned; zero where this pass does so.
+    /// Returns the time until the current candidate list's grace period ends. Zero means that this
+    /// pass can delete blobs and select new candidates.
     pub fn due_in(&self) -> Duration {
         let due = self.version.as_ref().map(|(_, written)| *written + GRACE);
         due.and_then(|due| due.duration_since(self.now).ok()).unwrap_or_default()
     }
 
-    /// Results of other projects than these are old, unless they were written since the pass began.
+    /// Expires the results of every namespace that is not in `projects`, except for results written
+    /// after the pass began.
     pub fn keep_only(&mut self, projects: BTreeSet<Space>) {
         self.projects = Some(projects);
     }
 
-    /// What the origin has lost is looked for here: a folder still keeps its files then, and who collects puts it back.
+    /// Uses `copies` to recover blobs that the object store has lost. The files of a lost directory
+    /// then stay reachable, and a collecting pass uploads the lost blobs again.
     pub fn mend_from(&mut self, copies: &Store) {
         self.copies = Some(copies.clone());
     }
 
-    /// Does it. `roots`: BLAKE3 digests; results of actions need not be among them. May be dropped at any time.
+    /// Runs the pass. `roots` holds BLAKE3 digests and need not include action results. The future
+    /// can safely be dropped at any time.
     ///
     /// # Errors
     ///
-    /// [`OriginError`]; the next pass goes on.
+    /// [`DurableStoreError`]. The next pass continues the work.
     pub async fn run(
         mut self,
         roots: &BTreeMap<Space, BTreeSet<Root>>,
@@ -233,11 +246,12 @@ impl Pass {
 
     async fn replace_list(&self, next: List) -> Result<(), OriginError> {
         let origin = &self.origin;
-        // Or every coordinator would wait for them.
+        // Remove abandoned delete intents, or every coordinator would wait for them to expire.
         for name in origin.outwait(|_, _| true).await? {
             origin.remove_object(&[FOLDER, CLOSINGS, &name]).await?;
         }
-        // Before the look: if the list still stands then, these are of it or of earlier ones.
+        // List the rescue records before checking the list. If the list is still current
+        // afterwards, the records belong to this list or an earlier one.
         let pardons = origin.list_objects(&[FOLDER, PARDONS]).await?;
         self.check_list().await?;
         origin.put_object(&[FOLDER, LIST], next.into_bytes()).await?;

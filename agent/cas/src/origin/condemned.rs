@@ -1,18 +1,31 @@
-//! What stands between a blob that nobody needs and its deletion.
+//! The protocol that keeps the garbage collector from deleting a blob that a client has just used.
 //!
-//! 1. A pass of the collector writes the blobs that no root reaches into a list, `collector/condemned`.
-//! 2. Every coordinator answers by a list that is a minute old at most. Where it is asked for a blob of it, or given
-//!    one, it writes a pardon, `collector/pardons/LIST/…`, **and then** looks for closings.
-//! 3. A pass that begins a day or more after the list takes those of its blobs that are still not reached. It writes
-//!    them into a closing, `collector/closings/LIST-…`, **and then** reads the pardons, and whether the list stands.
-//! 4. It deletes the rest within 30 s of that, removes the closing, and in the end replaces the list.
-//! 5. Of 2 and 3 one sees the other. Who sees a closing of its blob waits until it is gone, for 60 s at most, and then
-//!    looks whether the blob is there. Who finds a new list waits likewise for closings of others.
+//! 1. A GC pass writes the unreachable blobs to a *candidate list*, `collector/condemned`.
+//! 2. Each coordinator uses a copy of the list that is at most one minute old. When a client checks
+//!    or uploads a candidate, the coordinator writes a *rescue record* under
+//!    `collector/pardons/LIST/`, **and then** looks for delete intents.
+//! 3. A pass that begins at least a day after the list was written selects the candidates that are
+//!    still unreachable. It writes them to a *delete intent*, `collector/closings/LIST-…`, **and
+//!    then** reads the rescue records and checks that the list is still current.
+//! 4. Within 30 s, the pass deletes the blobs that were not rescued and removes the intent. At the
+//!    end, the pass replaces the list.
+//! 5. Steps 2 and 3 both write before they read, so at least one side sees the other. A coordinator
+//!    that sees an intent for its blob waits up to 60 s for the intent to disappear, and then
+//!    checks whether the blob exists. A coordinator that loads a new list waits in the same way for
+//!    the intents of other lists.
 //!
-//! So a blob stays for a day, less that minute, after anybody was told that it is there; and no two clocks are compared.
+//! A blob therefore survives for a day, minus that one minute, after any client was informed that
+//! the blob exists. The protocol never compares two machines' clocks.
 //!
-//! Attacked. *Old leader*: 3 and 5. *Power cut* in 4: the next pass goes on with the same list and pardons. *Lost answer*
-//! of a deletion: its closing stays, and is waited out. What is left: a deletion that is under way for half a minute.
+//! # Failure cases
+//!
+//! - A deposed leader that is still collecting is handled by steps 3 and 5.
+//! - After a power failure in step 4, the next pass continues with the same list and rescue
+//!   records.
+//! - If the response to a deletion is lost, the intent remains and coordinators wait for it to
+//!   expire.
+//! - The protocol does not protect against a delete request that stays in flight for more than 30
+//!   s.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -30,16 +43,18 @@ pub(super) const LIST: &str = "condemned";
 pub(super) const PARDONS: &str = "pardons";
 pub(super) const CLOSINGS: &str = "closings";
 
-/// For how long a list is believed to be the newest.
+/// How long a coordinator uses its copy of the candidate list before checking for a newer list.
 const FRESH: Duration = Duration::from_secs(60);
 
-/// For how long a closing is waited for. Its collector deletes for half as long.
+/// How long a coordinator waits for a delete intent. The garbage collector stops deleting after
+/// half of this time.
 pub(super) const CLOSING_MAX: Duration = Duration::from_secs(60);
 
-/// Between two looks at it.
+/// Polling interval while waiting for a delete intent.
 const LOOK_PERIOD: Duration = Duration::from_millis(500);
 
-/// A list: 32 random bytes, for each blob 8 of a hash under that key, in order, and the BLAKE3 of it all.
+/// A list of deletion candidates. It is encoded as a random 32-byte key, a sorted 8-byte keyed hash
+/// for each blob, and a BLAKE3 checksum.
 #[derive(Debug, Default)]
 pub(super) struct List {
     pub(super) key: [u8; 32],
@@ -51,7 +66,8 @@ impl List {
         hex::encode(&self.key[..8])
     }
 
-    /// What stands for a blob in this list, in its pardons and its closings.
+    /// Computes the keyed hash that identifies a blob in this list, its rescue records and its
+    /// delete intents.
     pub(super) fn mark(&self, space: Space, function: DigestFunction, digest: &Digest) -> u64 {
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
         hasher.update(&space.number().to_le_bytes()).update(&digest.hash);
@@ -61,7 +77,7 @@ impl List {
         u64::from_le_bytes(mark)
     }
 
-    /// The blob's mark, if it is condemned.
+    /// Returns the blob's keyed hash if the blob is in the list.
     pub(super) fn find(&self, space: Space, function: DigestFunction, it: &Digest) -> Option<u64> {
         let mark = (!self.marks.is_empty()).then(|| self.mark(space, function, it))?;
         self.marks.binary_search(&mark).is_ok().then_some(mark)
@@ -90,26 +106,27 @@ pub(super) fn decode(bytes: &[u8]) -> impl Iterator<Item = u64> {
     bytes.as_chunks().0.iter().map(|mark| u64::from_le_bytes(*mark))
 }
 
-/// What tells one list from the next without reading it, and when it was written.
+/// The ETag and modification time of a candidate list, which identify the list without reading it.
 pub(super) type Version = (Option<String>, SystemTime);
 
-/// What a coordinator has heard of the collector.
+/// A coordinator's cached view of the garbage collector's candidate list and delete intents.
 #[derive(Debug, Default)]
 pub(super) struct Heard {
     list: tokio::sync::Mutex<(Option<Instant>, Option<Version>, Arc<InForce>)>,
-    /// Closings, each with when it was first seen.
+    /// The time at which each delete intent was first seen, by name.
     closings: Mutex<HashMap<String, Instant>>,
 }
 
 #[derive(Debug, Default)]
 struct InForce {
     list: List,
-    /// Those of it that this coordinator spared.
+    /// The candidates that this coordinator has already rescued.
     pardoned: Mutex<HashSet<u64>>,
 }
 
 impl Origin {
-    /// Those of these blobs that are there when this returns stay for a day.
+    /// Rescues any deletion candidates among `digests`. Every given blob that exists on return is
+    /// kept for a day.
     pub(super) async fn spare(
         &self,
         function: DigestFunction,
@@ -158,19 +175,20 @@ impl Origin {
         }
     }
 
-    /// One that is damaged condemns nothing.
+    /// Reads the candidate list. A missing or corrupt list is treated as empty.
     pub(super) async fn read_list(&self) -> Result<List, OriginError> {
         let bytes = self.read_any(&self.path([FOLDER, LIST])).await?;
         Ok(bytes.and_then(|bytes| List::parse(&bytes)).unwrap_or_default())
     }
 
-    /// Waits until no collector deletes any more under a closing that `matters`, by its name and content.
-    /// Answers the names of those that were left behind.
+    /// Waits until every delete intent selected by `matters` has been removed or has expired.
+    /// `matters` receives an intent's name and content. Returns the names of the expired intents.
     pub(super) async fn outwait(
         &self,
         matters: impl Fn(&str, &[u8]) -> bool,
     ) -> Result<Vec<String>, OriginError> {
-        // Those that come later have seen what made this necessary.
+        // One listing is enough. A pass that writes an intent later will see the rescue record or
+        // the new list.
         let listed = self.list_objects(&[FOLDER, CLOSINGS]).await?;
         let closings: Vec<(String, Instant)> = {
             let mut seen = self.0.collector.closings.lock();

@@ -1,7 +1,8 @@
-//! For how long what is known of a directory is true. All coordinators look at one object,
-//! `known/since`, before they believe what they remember: it is another one once somebody
-//! found that a blob is gone, once the directory went back to what it was earlier, and every
-//! few minutes.
+//! Invalidates every coordinator's presence cache for a directory store.
+//!
+//! A coordinator checks the marker object `known/since` before relying on its presence cache. The
+//! marker changes when any coordinator finds a blob missing, when the directory is rolled back to
+//! an earlier state, and every few minutes.
 
 use object_store::{ObjectStoreExt as _, PutPayload};
 use parking_lot::Mutex;
@@ -9,12 +10,16 @@ use parking_lot::Mutex;
 use super::known::GENERATION_AGE;
 use super::{Origin, OriginError};
 
-/// The object as it was when it was last looked at.
+/// The ETag that the epoch marker `known/since` had at the last check.
+///
+/// With a directory store, a coordinator checks the marker before relying on its presence cache.
+/// The marker changes when any coordinator finds a blob missing, when the directory is rolled back
+/// to an earlier state, and every few minutes.
 #[derive(Debug, Default)]
 pub(super) struct Epoch(Mutex<Option<String>>);
 
 impl Epoch {
-    /// Whether it is still the one that was seen before.
+    /// Records the marker's current ETag, and returns whether it is unchanged.
     fn see(&self, tag: Option<String>) -> bool {
         let mut seen = self.0.lock();
         let is_same = tag.is_some() && *seen == tag;
@@ -24,11 +29,11 @@ impl Epoch {
 }
 
 impl Origin {
-    /// Forgets what is known of a directory where that may not be true any more.
+    /// Clears the presence cache of a directory store if the epoch marker has changed.
     ///
     /// # Errors
     ///
-    /// [`OriginError`] where nobody can tell.
+    /// [`DurableStoreError`] if the marker cannot be checked.
     pub(super) async fn recheck(&self) -> Result<(), OriginError> {
         if self.0.dir.is_none() {
             return Ok(());
@@ -51,8 +56,8 @@ impl Origin {
         Ok(())
     }
 
-    /// Has all coordinators look again what there is. Best effort: where nothing can be
-    /// written, each looks every time.
+    /// Rewrites the epoch marker, which makes every coordinator clear its presence cache. A failure
+    /// is ignored: while there is no marker, coordinators clear their caches on every check.
     pub(super) async fn begin_epoch(&self) {
         if self.0.dir.is_none() || self.mounted().await.is_err() {
             return;

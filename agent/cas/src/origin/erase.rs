@@ -16,7 +16,8 @@ impl Origin {
     ) -> Result<(), OriginError> {
         let paths = Vec::from_iter(digests.iter().map(|it| self.blob_path(function, it)));
         self.remove_all(paths).await?;
-        // A blob can be in several packs, and the next pack is found once the first is gone.
+        // A blob can be in several packs. The index reveals the next pack only after the first is
+        // gone, so repeat until none is found.
         let mut visited = BTreeSet::new();
         loop {
             self.packs_now(function).await?;

@@ -1,4 +1,6 @@
-//! Which blobs the origin is known to hold, so that it is not asked for each one again.
+//! The presence cache, which remembers recently seen blobs to avoid repeated existence checks
+//! against the object store. For a directory store, an epoch marker invalidates the caches of all
+//! coordinators.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -6,16 +8,15 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction, Space};
 
-/// Blobs of one generation; there are two. About 70 bytes each.
+/// Maximum number of blobs in each of the two generations. An entry takes about 70 bytes.
 const GENERATION_MAX: usize = 200_000;
 
-/// A generation's time. Somebody may remove objects: what was there long ago is asked
-/// for again.
+/// Lifetime of a generation. Entries expire because objects can be deleted from outside.
 pub(super) const GENERATION_AGE: Duration = Duration::from_secs(300);
 
 pub(super) type Key = (Space, DigestFunction, Digest);
 
-/// Blobs that were seen in the origin, or put there, not long ago.
+/// The blobs that were recently found in, or written to, the object store.
 #[derive(Debug)]
 pub(super) struct Known(Mutex<Generations>);
 
@@ -49,14 +50,13 @@ impl Known {
         generations.young.insert(key);
     }
 
-    /// Whether it was known.
+    /// Removes a blob from the cache. Returns whether the blob was cached.
     pub(super) fn remove(&self, key: Key) -> bool {
         let mut generations = self.0.lock();
         let young = generations.young.remove(&key);
         generations.old.remove(&key) || young
     }
 
-    /// Nothing is known any more.
     pub(super) fn clear(&self) {
         let mut generations = self.0.lock();
         generations.young.clear();
@@ -71,7 +71,7 @@ impl Generations {
         }
         self.old = std::mem::take(&mut self.young);
         if self.since.elapsed() >= 2 * GENERATION_AGE {
-            // Nobody asked meanwhile.
+            // The cache was idle for two generations, so both have expired.
             self.old.clear();
         }
         self.since = Instant::now();

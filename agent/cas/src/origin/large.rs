@@ -1,4 +1,4 @@
-//! Objects that are neither blobs nor small: they travel in parts, and are never in memory whole.
+//! Streams large named objects in parts, without holding a whole object in memory.
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -8,11 +8,12 @@ use super::blobs::PART_BYTES;
 use super::{Origin, OriginError, object_error};
 
 impl Origin {
-    /// Puts an object under its name. It appears when the last part is there.
+    /// Writes a large named object from a stream. The object becomes visible after its last part is
+    /// written.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn put_in_parts(
         &self,
         name: &[&str],
@@ -26,11 +27,11 @@ impl Origin {
         self.finish(upload, &path).await
     }
 
-    /// Reads it from end to end, 8 MiB at a time.
+    /// Streams a large named object in parts of 8 MiB.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`], also where there is none.
+    /// [`DurableStoreError::Object`], including when the object does not exist.
     pub async fn read_in_parts(
         &self,
         name: &[&str],

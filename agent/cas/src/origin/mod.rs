@@ -1,17 +1,25 @@
-//! The origin: where blobs and results of actions outlive the coordinator that took them.
-//! A directory that all coordinators see, or a bucket.
+//! The object store: durable storage for blobs and action results that outlives any one
+//! coordinator. It is either a bucket or a directory that all coordinators share.
 //!
-//! `cas/@7/FUNCTION/AB/HASH-SIZE` are blobs of project 7, `ac/@7/FUNCTION/SCOPE/HASH-SIZE` its
-//! results of actions; without `@7` they are from before the farm had projects. In a bucket small blobs lie in
-//! [`packs`]. What nobody needs is removed by [`collect`].
-//! `clusters/ID` says which groups keep theirs here, `joining/NAME` that somebody
-//! who is about to join a group sees this very place, `known/since` how long what they
-//! remember of it is true. Others put what they name.
+//! # Layout
 //!
-//! What is put is durable when the call returns. Objects appear whole, by rename or by
-//! what the bucket promises, and blobs are what their names say, so that it does not
-//! matter who puts one, how often or at the same time. Nobody is believed: what is read
-//! is hashed, and an object that is not what its name says goes away.
+//! | Path | Content |
+//! | --- | --- |
+//! | `cas/@7/FUNCTION/AB/HASH-SIZE` | A blob of project 7 |
+//! | `ac/@7/FUNCTION/SCOPE/HASH-SIZE` | An action result of project 7 |
+//! | `clusters/ID` | Marks the store as used by this cluster |
+//! | `joining/NAME` | Proves that a joining coordinator sees this same store |
+//! | `known/since` | Changes when coordinators must forget which blobs exist |
+//!
+//! Paths without `@7` date from before the farm had projects. In a bucket, small blobs are grouped
+//! into [`packs`]. The [`gc`] module deletes unreachable data. Other components store objects under
+//! names of their own.
+//!
+//! # Guarantees
+//!
+//! A write is durable when the call returns. Objects appear atomically, through a rename or the
+//! bucket's own guarantee. Blobs are content-addressed, so repeated and concurrent writes of a blob
+//! are harmless. Reads verify the digest and delete a corrupt object.
 
 mod alone;
 mod blobs;
@@ -48,28 +56,29 @@ pub use collect::{Amount, Pass, Purpose, Root, Tally};
 use known::Known;
 pub use objects::Listed;
 
-/// Objects sent, fetched or asked for at once; the rest waits.
+/// Maximum number of concurrent uploads, downloads or existence checks. Further requests wait.
 const TRANSFERS_MAX: usize = 32;
 
-/// Largest object that is read whole, bytes: an entry of the action cache, which is a
-/// result and what says whose it is, or an index.
+/// Maximum size of a small object that is read into memory, such as an action cache entry or a pack
+/// index.
 const ENTRY_BYTES_MAX: u64 = 4 << 20;
 
-/// Longest scope that stands in a path as it is, bytes.
+/// Maximum length of a scope that appears verbatim in a path.
 const PLAIN_SCOPE_BYTES_MAX: usize = 100;
 
-/// An object of a directory that is younger than this may have its name, but not on
-/// the disk yet: whoever put it is about to sync it.
+/// In a directory store, an object younger than this may be visible before its writer has synced it
+/// to disk.
 const YOUNG: Duration = Duration::from_secs(10);
 
-/// A result that is older than this is written anew when it is found: its date tells the collector of its last use.
+/// A hit rewrites a result that is older than this interval, because the garbage collector takes
+/// the modification time as the time of last use.
 const USE_SAVE: Duration = Duration::from_secs(24 * 3_600);
 
-/// Of a directory that is made here. What lies in it are sources, logs and artifacts: for
-/// the group that may operate the farm at most.
+/// Mode of a newly created store directory. The store holds sources, logs and artifacts, so access
+/// is limited to the owner and the group that operates the farm.
 const DIR_MODE: u32 = 0o750;
 
-/// Why the origin did not do it.
+/// An error from the object store.
 #[derive(Debug, thiserror::Error)]
 pub enum OriginError {
     #[error(transparent)]
@@ -83,65 +92,69 @@ pub enum OriginError {
     },
     #[error("cannot use object store `{place}`: {why}")]
     Setting { place: String, why: String },
-    /// Another directory under the same path, or one that is not mounted.
+    /// The path leads to a different directory than the cluster uses, or the directory is not
+    /// mounted.
     #[error(
         "object store `{place}` has no record of cluster `{cluster}`: all coordinators must use \
          the same directory or bucket, and it must be mounted before they start; if it is \
          permanently lost, see ops/runbooks/not-ready.md"
     )]
     NotShared { place: String, cluster: String },
-    /// It was the group's, and what stands there now is not.
+    /// The directory had the cluster's marker earlier, but the marker has disappeared.
     #[error("object store `{place}` has disappeared; check that it is still mounted")]
     NotMounted { place: String },
-    /// Worth another try.
+    /// A temporary failure that is worth retrying.
     #[error("temporary object store failure: {0}")]
     Busy(&'static str),
     #[error("object `{path}` in the object store is corrupt or missing; see ops/runbooks/cache.md")]
     Damaged { path: String },
 }
 
-/// The origin. Clones share it.
+/// A handle on the object store for one cache namespace. Clones share the same connection and
+/// caches.
 #[derive(Clone, Debug)]
 pub struct Origin(Arc<Inner>, Space);
 
 #[derive(Debug)]
 struct Inner {
     objects: Arc<dyn ObjectStore>,
-    /// Before every path.
+    /// Prefix of every object path.
     prefix: ObjectPath,
-    /// Where it is, for messages.
+    /// The store's location, for use in messages.
     place: String,
-    /// Of a directory.
+    /// The root path if the store is a directory, or `None` for a bucket.
     dir: Option<PathBuf>,
-    /// Shared by whoever puts an object into a folder; alone for whoever removes an empty one.
+    /// Held for reading while an object is written into a directory, and for writing while an empty
+    /// directory is removed.
     folders: RwLock<()>,
-    /// What a directory must hold as long as it is the group's: without it, another one
-    /// shows under the same path, in which nothing is found and nothing must be put.
+    /// Path of the cluster's marker in a directory store. If the marker disappears, the path now
+    /// leads to a different directory, whose misses are meaningless and which must not be written
+    /// to.
     mark: OnceLock<ObjectPath>,
     known: Known,
     epoch: epoch::Epoch,
-    /// Apart, so that reads that hang keep nothing from being written.
+    /// Downloads and uploads have separate limits, so that hanging reads cannot block writes.
     fetches: Semaphore,
     sends: Semaphore,
     moving: alone::Moving,
     doubts: read::Doubts,
     packs: packs::Packs,
     collector: condemned::Heard,
-    /// The last write that failed: where, when, why.
+    /// The path, time and error of the last failed write.
     refused: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
-    /// The last one that was seen to hang: where, when.
+    /// The path and time of the last write that hung.
     hangs: parking_lot::Mutex<Option<(ObjectPath, Instant)>>,
-    /// The last read that failed or hung, as `refused`.
+    /// The path, time and error of the last read that failed or hung.
     unread: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
 }
 
 impl Origin {
-    /// A directory that every coordinator sees. Made where it is missing, closed to other
-    /// users; who may look into one that is there is its owner's business.
+    /// Opens a store in a directory that all coordinators share. A missing directory is created
+    /// without access for other users. The permissions of an existing directory are not changed.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Setting`] where it cannot be used.
+    /// [`DurableStoreError::Setting`] if the directory cannot be used.
     pub fn directory(dir: &Path) -> Result<Self, OriginError> {
         let place = dir.display().to_string();
         let unusable = |why: String| OriginError::Setting { place: dir.display().to_string(), why };
@@ -153,12 +166,12 @@ impl Origin {
         Ok(Self::new(Arc::new(objects), ObjectPath::default(), place, Some(dir.to_owned())))
     }
 
-    /// A bucket, `gs://NAME` or `s3://NAME`. Who we are there comes from the environment,
-    /// as the cloud's own tools have it.
+    /// Opens a store in the bucket `gs://NAME` or `s3://NAME`. Credentials come from the
+    /// environment, as they do for the cloud provider's own tools.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Setting`] if the URL or the credential settings are invalid.
+    /// [`DurableStoreError::Setting`] if the URL or the credential settings are invalid.
     pub fn bucket(url: &str, prefix: &str) -> Result<Self, OriginError> {
         let unusable = |why: String| OriginError::Setting { place: url.to_owned(), why };
         let parsed = url.parse().map_err(|error| unusable(format!("{error}")))?;
@@ -169,7 +182,7 @@ impl Origin {
         Ok(Self::new(Arc::from(objects), prefix, place, None))
     }
 
-    /// Any store of objects, for tests.
+    /// Wraps an arbitrary backend, for tests.
     #[cfg(test)]
     pub(crate) fn over(objects: Arc<dyn ObjectStore>, prefix: &str) -> Self {
         Self::new(objects, ObjectPath::from(prefix), "test".to_owned(), None)
@@ -203,21 +216,21 @@ impl Origin {
         Self(Arc::new(inner), Space::UNDIVIDED)
     }
 
-    /// Where it is, for messages.
+    /// The store's location, for use in messages.
     pub fn place(&self) -> &str {
         &self.0.place
     }
 
-    /// None of a bucket.
+    /// The root path of a directory store, or `None` for a bucket.
     pub fn dir(&self) -> Option<&Path> {
         self.0.dir.as_deref()
     }
 
-    /// Says that this group keeps its blobs here.
+    /// Writes the marker that records that `cluster` uses this store.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn adopt(&self, cluster: &str) -> Result<(), OriginError> {
         let text = Bytes::from(format!("{cluster}\n"));
         let path = self.path(["clusters", cluster]);
@@ -226,11 +239,11 @@ impl Origin {
         Ok(())
     }
 
-    /// Whether this group said so before.
+    /// Whether the store has the marker of `cluster`.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`] where nobody can tell.
+    /// [`DurableStoreError::Object`] if the check fails.
     pub async fn is_adopted(&self, cluster: &str) -> Result<bool, OriginError> {
         let path = self.path(["clusters", cluster]);
         let is_adopted = self.size(&path).await?.is_some();
@@ -240,51 +253,52 @@ impl Origin {
         Ok(is_adopted)
     }
 
-    /// From now on the group's mark has to be there.
+    /// Makes later operations on a directory store require this cluster marker.
     fn expect(&self, mark: ObjectPath) {
         if self.0.dir.is_some() {
-            // The first one stays: a group that goes on from another keeps both.
+            // Keep the first marker. A cluster that succeeds another cluster has both markers.
             let _ = self.0.mark.set(mark);
         }
     }
 
-    /// Whether the directory is still the group's. Looked at after every write and behind
-    /// everything that is not found, so that what was answered is true of the right one.
+    /// Checks that the directory still has the cluster's marker. This runs after every write and
+    /// every miss, so that no outcome comes from the wrong directory.
     async fn mounted(&self) -> Result<(), OriginError> {
         let Some(mark) = self.0.mark.get() else { return Ok(()) };
         let gone = || OriginError::NotMounted { place: self.0.place.clone() };
         self.head(mark).await?.map(drop).ok_or_else(gone)
     }
 
-    /// Leaves a sign for the others that the coordinator of this name sees the same place as
-    /// they do: whoever finds it by [`Origin::is_seen_by`] knows that.
+    /// Writes a probe object for the joining coordinator `name`. Other coordinators check it with
+    /// [`DurableStore::has_probe`] to confirm that they share the same store.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn leave_sign(&self, name: &str) -> Result<(), OriginError> {
         self.write(&self.path(["joining", name]), Bytes::from(format!("{name}\n"))).await
     }
 
-    /// Removes the sign.
+    /// Removes the probe object of the coordinator `name`.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn remove_sign(&self, name: &str) -> Result<(), OriginError> {
         self.remove(&self.path(["joining", name])).await
     }
 
-    /// Whether the coordinator of this name left its sign here.
+    /// Whether the probe object of the coordinator `name` exists.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`] where nobody can tell.
+    /// [`DurableStoreError::Object`] if the check fails.
     pub async fn is_seen_by(&self, name: &str) -> Result<bool, OriginError> {
         Ok(self.size(&self.path(["joining", name])).await?.is_some())
     }
 
-    /// The bytes of an action cache entry, unread; none where there is none. It counts as used.
+    /// Returns an encoded action cache entry, or `None` if the entry does not exist. The read
+    /// counts as a use for garbage collection.
     pub(crate) async fn entry(
         &self,
         scope: &str,
@@ -342,12 +356,12 @@ impl Origin {
         parts.into_iter().fold(self.0.prefix.clone(), |path, part| path.join(part))
     }
 
-    /// A small object.
+    /// Reads an object. An object larger than `ENTRY_BYTES_MAX` is treated as missing.
     async fn read(&self, path: &ObjectPath) -> Result<Option<Bytes>, OriginError> {
         Ok(self.read_dated(path, ENTRY_BYTES_MAX).await?.map(|(bytes, _)| bytes))
     }
 
-    /// One of any size.
+    /// Reads an object of any size.
     async fn read_any(&self, path: &ObjectPath) -> Result<Option<Bytes>, OriginError> {
         Ok(self.read_dated(path, u64::MAX).await?.map(|(bytes, _)| bytes))
     }
@@ -372,7 +386,7 @@ impl Origin {
         }
     }
 
-    /// Whether there was none.
+    /// Writes an object only if it does not exist. Returns whether the object was created.
     async fn create(&self, path: &ObjectPath, bytes: Bytes) -> Result<bool, OriginError> {
         let (bytes, create) = (PutPayload::from_bytes(bytes), PutMode::Create.into());
         match self.written(path, self.0.objects.put_opts(path, bytes, create)).await {
@@ -398,7 +412,8 @@ impl Origin {
         self.mounted().await
     }
 
-    /// Not [`again`]: the collector has to hear of a deletion that may still be under way.
+    /// Deletes an object without [`retry_transient`]. The garbage collector must see the error,
+    /// because a failed deletion may still be in progress.
     async fn remove(&self, path: &ObjectPath) -> Result<(), OriginError> {
         match self.0.objects.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
@@ -406,15 +421,15 @@ impl Origin {
         }
     }
 
-    /// The object's size in bytes, and whether it is so young that it may not be on the
-    /// disk yet; none where there is none.
+    /// Returns the object's size in bytes, and whether the object is so new that it may not be
+    /// synced yet. Returns `None` if the object does not exist.
     async fn size(&self, path: &ObjectPath) -> Result<Option<(u64, bool)>, OriginError> {
         let Some(meta) = self.head(path).await? else { return self.mounted().await.map(|()| None) };
         let age = SystemTime::from(meta.last_modified).elapsed().unwrap_or_default();
         Ok(Some((meta.size, self.0.dir.is_some() && age < YOUNG)))
     }
 
-    /// None: the object is not there, or the directory is not mounted.
+    /// Returns `None` if the object does not exist or the directory is not mounted.
     async fn head(&self, path: &ObjectPath) -> Result<Option<ObjectMeta>, OriginError> {
         match again(|| self.0.objects.head(path)).await {
             Ok(meta) => Ok(Some(meta)),
@@ -424,8 +439,8 @@ impl Origin {
     }
 }
 
-/// The variables that are meant for a cloud's client. `object_store` would take `TOKEN`, `ENDPOINT`,
-/// `BASE_URL` and `TIMEOUT` for its own, too.
+/// Keeps only the environment variables for AWS and Google Cloud. The `object_store` crate would
+/// otherwise also interpret generic names such as `TOKEN`, `ENDPOINT`, `BASE_URL` and `TIMEOUT`.
 fn of_clouds(
     all: impl Iterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = (String, String)> {
@@ -433,8 +448,8 @@ fn of_clouds(
         .filter(|(name, _)| name.starts_with("AWS_") || name.starts_with("GOOGLE_"))
 }
 
-/// A scope as a part of a path. Other names than the usual ones are hashed; the entry
-/// itself says whose it is.
+/// Encodes a scope as a path component. A long scope, or a scope with special characters, is
+/// hashed. The entry itself records the full scope.
 fn scope_part(scope: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     match !scope.is_empty() && scope.len() <= PLAIN_SCOPE_BYTES_MAX && scope.bytes().all(plain) {

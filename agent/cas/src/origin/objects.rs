@@ -1,4 +1,5 @@
-//! Objects that are neither blobs nor results of actions, by the names that others give them.
+//! Named objects, which other components store alongside blobs and action results. This module also
+//! tracks failed and stalled requests for health reporting.
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,23 +11,25 @@ use object_store::path::Path as ObjectPath;
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use crate::entry::decode_any;
 
-/// For how long a write that failed is told of. Who waits with one tries it again sooner.
+/// How long a failed request is reported. A caller that is waiting to write retries within this
+/// time.
 const REFUSAL_KEPT: Duration = Duration::from_secs(60);
 
-/// After how long a write of a few MiB is said to hang.
+/// A request of a few MiB is reported as stalled after this long.
 const HANGS_AFTER: Duration = Duration::from_secs(15);
 
-/// An object that is there.
+/// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Below the folder that was asked for, with `/`.
+    /// The `/`-separated path relative to the listed directory.
     pub name: String,
     pub written: SystemTime,
 }
 
 impl Origin {
-    /// Why the last write that failed did, if that was a moment ago and it has not been made since. No probe could tell:
-    /// a disk that is nearly full takes small files.
+    /// Describes the last failed or stalled write, if the failure is recent and the write has not
+    /// succeeded since. A probe cannot replace this, because a nearly full disk still accepts small
+    /// files.
     pub fn refusal(&self) -> Option<String> {
         let refused = self.0.refused.lock().clone().map(|(_, at, why)| (at, why));
         let hangs = self.0.hangs.lock().clone();
@@ -35,13 +38,15 @@ impl Origin {
         both.find(|(at, _)| at.elapsed() < REFUSAL_KEPT).map(|(_, why)| why)
     }
 
-    /// The same of reads.
+    /// Describes the last failed or stalled read, if the failure is recent and the read has not
+    /// succeeded since.
     pub fn read_failure(&self) -> Option<String> {
         let last = self.0.unread.lock().clone();
         last.filter(|(_, at, _)| at.elapsed() < REFUSAL_KEPT).map(|(.., why)| why)
     }
 
-    /// Waits for a read, and remembers one that fails or hangs. It is not given up: at a directory its thread would stay.
+    /// Awaits a read, and records a failure or stall. A stalled read is not cancelled, because with
+    /// a directory store its thread would remain blocked anyway.
     pub(super) async fn watched<T>(
         &self,
         path: &ObjectPath,
@@ -64,7 +69,8 @@ impl Origin {
         }
     }
 
-    /// Waits for a write. One that hangs counts as refused until it ends, or for a while after who wanted it has given up.
+    /// Awaits a write, and records a stall. The stall is reported until the write completes, or for
+    /// a while after the caller gives up.
     pub(super) async fn written<T>(
         &self,
         path: &ObjectPath,
@@ -80,7 +86,7 @@ impl Origin {
         }
     }
 
-    /// The error of a write, remembered if it will not pass by itself.
+    /// Converts a write error, and records the error if it is permanent.
     pub(super) fn refused(&self, path: &ObjectPath, source: object_store::Error) -> OriginError {
         let error = object_error("write", path, source);
         if matches!(&error, OriginError::Object { source, .. } if source.lasts()) {
@@ -90,7 +96,7 @@ impl Origin {
         error
     }
 
-    /// See [`Front::forget`](crate::Front::forget).
+    /// See [`TieredStore::forget`](crate::TieredStore::forget).
     pub(crate) async fn forget(
         &self,
         is_meant: &(dyn Fn(&str) -> bool + Sync),
@@ -109,40 +115,40 @@ impl Origin {
         all.try_buffer_unordered(TRANSFERS_MAX).try_fold(0, add).await
     }
 
-    /// Puts an object of another kind than blobs and results under its name.
+    /// Writes a named object.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn put_object(&self, name: &[&str], bytes: Bytes) -> Result<(), OriginError> {
         let _folder = self.0.folders.read().await;
         self.write(&self.path(name.iter().copied()), bytes).await
     }
 
-    /// The same, unless there is one of the name. Whether it was put.
+    /// Writes a named object only if the name is unused. Returns whether the object was created.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn create_object(&self, name: &[&str], bytes: Bytes) -> Result<bool, OriginError> {
         let _folder = self.0.folders.read().await;
         self.create(&self.path(name.iter().copied()), bytes).await
     }
 
-    /// Reads it; none where there is none, or it is larger than any of ours.
+    /// Reads a named object. Returns `None` if the object does not exist or is larger than 4 MiB.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn object(&self, name: &[&str]) -> Result<Option<Bytes>, OriginError> {
         self.read(&self.path(name.iter().copied())).await
     }
 
-    /// The names of the folders right below one.
+    /// Lists the names of a directory's immediate subdirectories.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn folders(&self, folder: &str) -> Result<Vec<String>, OriginError> {
         let folder = self.path([folder]);
         let found = self.0.objects.list_with_delimiter(Some(&folder)).await;
@@ -151,11 +157,11 @@ impl Origin {
         Ok(found.common_prefixes.iter().filter_map(name).collect())
     }
 
-    /// What lies below a folder, by the names that it has there.
+    /// Recursively lists the objects in a directory, with paths relative to that directory.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn list_objects(&self, folder: &[&str]) -> Result<Vec<Listed>, OriginError> {
         let folder = self.path(folder.iter().copied());
         let listed = self.dated(folder.clone()).map_ok(|(path, written)| {
@@ -165,12 +171,12 @@ impl Origin {
         listed.try_collect().await
     }
 
-    /// Removes one object, if it is there, and the folders that are empty then, but for the first
-    /// of its name.
+    /// Removes an object if it exists, along with any parent directories that become empty. The
+    /// top-level directory is kept.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn remove_object(&self, name: &[&str]) -> Result<(), OriginError> {
         let path = self.path(name.iter().copied());
         self.remove(&path).await?;
@@ -178,17 +184,17 @@ impl Origin {
             let _alone = self.0.folders.write().await;
             let folders = Path::new(path.as_ref()).ancestors().skip(1);
             let mut below_first = folders.take_while(|folder| folder.iter().count() > 1);
-            // Ends at the first that holds something.
+            // Stops at the first directory that is not empty.
             below_first.all(|folder| std::fs::remove_dir(dir.join(folder)).is_ok());
         }
         Ok(())
     }
 
-    /// Removes all objects whose names begin so.
+    /// Removes every object in a directory.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`]; some may be gone.
+    /// [`DurableStoreError::Object`]. Some objects may already have been removed.
     pub async fn remove_objects(&self, folder: [&str; 2]) -> Result<(), OriginError> {
         let mut found = self.dated(self.path(folder));
         while let Some((path, _)) = found.try_next().await? {
@@ -196,7 +202,7 @@ impl Origin {
         }
         if let Some(dir) = &self.0.dir {
             let _alone = self.0.folders.write().await;
-            // An empty folder harms nobody.
+            // Ignore a failure, because a leftover empty directory is harmless.
             let _ = std::fs::remove_dir(dir.join(folder[0]).join(folder[1]));
         }
         Ok(())

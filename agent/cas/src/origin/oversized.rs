@@ -1,4 +1,5 @@
-//! Blobs that are too large for the local store, and travel directly to and from the object store.
+//! Blobs that are too large for the local store, and are streamed directly to and from the object
+//! store.
 
 use std::ops::Range;
 use std::pin::pin;

@@ -6,9 +6,10 @@
 //! 1. A pack is the immutable object `packs/@7/FUNCTION/ID-COUNT`. It contains the concatenated
 //!    blobs, then an index with each blob's hash (32 bytes) and size (4 bytes), then the BLAKE3
 //!    hash of the index.
-//! 2. A log in the bucket (the `news` module) lists the valid packs. A blob is acknowledged only
+//! 2. A log in the bucket (the `pack_log` module) lists the live packs. A blob is acknowledged only
 //!    when its pack is in that log.
-//! 3. When a coordinator is asked for an unknown small blob, it reads the log before it responds.
+//! 3. When a coordinator gets a request for an unknown small blob, it reads the log before it
+//!    responds.
 //! 4. A pack is deleted only after the log records its removal. A reader that does not find a pack
 //!    reads the log and looks the blob up again.
 //!
@@ -53,36 +54,36 @@ use news::Shelf;
 
 pub(super) const FOLDER: &str = "packs";
 
-/// Largest blob of a pack, bytes.
+/// Maximum size of a blob that is stored in a pack.
 const BLOB_BYTES_MAX: u64 = 64 << 10;
 
-/// Most that the blobs of a pack have together, with their lines of its index, bytes.
+/// Maximum total size of a pack's blobs and their index entries.
 const PACK_BYTES_MAX: u64 = 4 << 20;
 
-/// A line of an index, and the sum at its end, bytes.
+/// Size of one index entry, and of the checksum at the end of the index.
 const LINE_BYTES: usize = 36;
 const SUM_BYTES: usize = 32;
 
-/// What a coordinator knows of packs.
+/// A coordinator's in-memory state for packs.
 #[derive(Debug, Default)]
 pub(super) struct Packs {
-    /// All coordinators can read them.
+    /// Whether new packs are written. Set once all coordinators can read packs.
     are_written: AtomicBool,
-    /// Where copies of their indexes lie.
+    /// The local directory that caches pack indexes.
     copies: OnceLock<PathBuf>,
-    /// Makes 64 bits of a digest that nobody can aim at.
+    /// Hashes a digest to 64 bits. The key is random, so that clients cannot construct collisions.
     short: RandomState,
     shelves: Mutex<HashMap<(Space, DigestFunction), Arc<Shelf>>>,
 }
 
-/// Names a pack.
+/// Identifies a pack by its random ID and its number of blobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Pack {
     id: u64,
     blobs: u32,
 }
 
-/// Where a blob lies: its pack, and the bytes before it.
+/// The location of a packed blob: its pack and its byte offset in that pack.
 pub(super) type Place = (Pack, u32);
 
 impl Pack {
@@ -104,17 +105,18 @@ impl fmt::Display for Pack {
 }
 
 impl Origin {
-    /// From now on small blobs that come together are packed, where this is a bucket. For when all
-    /// coordinators of the group can read packs.
+    /// Enables packing of small blobs, which applies only to buckets. Call this once all
+    /// coordinators in the cluster can read packs.
     pub fn begin_packing(&self) {
         self.0.packs.are_written.store(true, Ordering::Relaxed);
     }
 
-    /// Whether an object that is to be created is refused where there is one. Without that, packs would be lost.
+    /// Tests whether the backend rejects a create-only write to an existing object. Without
+    /// conditional writes, packs could be lost.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Object`].
+    /// [`DurableStoreError::Object`].
     pub async fn heeds_conditions(&self) -> Result<bool, OriginError> {
         let create = || self.create_object(&["conditions"], Bytes::new());
         Ok(self.0.dir.is_some() || !create().await? || !create().await?)
@@ -124,7 +126,7 @@ impl Origin {
         let _ = self.0.packs.copies.set(dir.join(FOLDER));
     }
 
-    /// Whether such a blob may lie in a pack.
+    /// Whether the blob is eligible for a pack: the store is a bucket and the blob is small.
     pub(super) fn may_be_packed(&self, digest: &Digest) -> bool {
         self.0.dir.is_none() && digest.size <= BLOB_BYTES_MAX
     }
@@ -133,7 +135,8 @@ impl Origin {
         self.0.packs.are_written.load(Ordering::Relaxed)
     }
 
-    /// Puts these small blobs, in the place of those packs if any, and says so.
+    /// Writes `blobs` into new packs, records the change in the pack log, and then deletes the
+    /// packs in `gone`.
     pub(super) async fn repack(
         &self,
         function: DigestFunction,
@@ -153,7 +156,8 @@ impl Origin {
     ) -> Result<Vec<Pack>, OriginError> {
         let weight = |(digest, _): &(Digest, Bytes)| digest.size + LINE_BYTES as u64;
         let write = |blobs: Vec<(Digest, Bytes)>| async move {
-            // Without a turn among the transfers: who mends a pack has one already.
+            // Take no transfer permit here, because a caller that is repairing a pack already holds
+            // one.
             let pack = Pack { id: steading_base::random(), blobs: blobs.len() as u32 };
             let (mut bytes, mut index) = (Vec::new(), Vec::with_capacity(pack.index_bytes()));
             for (digest, content) in blobs {
@@ -171,8 +175,8 @@ impl Origin {
         stream::iter(all).map(write).buffer_unordered(TRANSFERS_MAX).try_collect().await
     }
 
-    /// All blobs of a pack that are what they should be. One that is gone has none. A pack that lacks some does not
-    /// count any more when this returns.
+    /// Reads all intact blobs of a pack. A missing pack yields no blobs. A damaged pack is replaced
+    /// by a pack of its intact blobs before this method returns.
     pub(super) async fn unpack(
         &self,
         function: DigestFunction,
@@ -180,7 +184,8 @@ impl Origin {
     ) -> Result<Vec<(Digest, Bytes)>, OriginError> {
         let mut good = self.sound_of(function, pack).await?;
         if good.len() < pack.blobs as usize {
-            // One read may go wrong, and there is no other copy.
+            // Read the pack again before dropping any blob. A single read can be faulty, and there
+            // is no other copy.
             let first: HashSet<Digest> = good.iter().map(|it| it.0).collect();
             let again = self.sound_of(function, pack).await?;
             good.extend(again.into_iter().filter(|it| !first.contains(&it.0)));
@@ -193,7 +198,7 @@ impl Origin {
         Ok(good)
     }
 
-    /// Those that one read of it gives as they should be.
+    /// Reads a pack once and returns the blobs that match their digests.
     async fn sound_of(
         &self,
         function: DigestFunction,
@@ -213,7 +218,7 @@ impl Origin {
         Ok(good)
     }
 
-    /// One blob of a pack; none where it is not there after all.
+    /// Reads one blob from a pack. Returns `None` if the pack has no intact copy of the blob.
     pub(super) async fn read_packed(
         &self,
         function: DigestFunction,
@@ -221,7 +226,8 @@ impl Origin {
         (pack, at): Place,
     ) -> Result<Option<Bytes>, OriginError> {
         let range = GetRange::Bounded(at.into()..u64::from(at) + digest.size);
-        // Of a pack that was cut short a bucket may say anything.
+        // A range read of a truncated pack can fail in many ways, so fall back to reading the whole
+        // pack after any error.
         if let Ok(Some(bytes)) = self.read_of_pack(function, pack, range).await
             && digest_of(function, &bytes) == *digest
         {
@@ -231,7 +237,8 @@ impl Origin {
         Ok(all.find(|(found, _)| found == digest).map(|(_, bytes)| bytes))
     }
 
-    /// Its blobs, in order; none where it is gone, or its index is bad.
+    /// Returns the digests of a pack's blobs in storage order. Returns `None` if the pack is
+    /// missing or its index is corrupt.
     pub(super) async fn index_of(
         &self,
         function: DigestFunction,
@@ -268,7 +275,8 @@ impl Origin {
         }
     }
 
-    /// Only spares the next start a request: what fails is left.
+    /// Caches a pack's index on the local disk. This only saves a request after a restart, so
+    /// errors are ignored.
     async fn copy_index(&self, function: DigestFunction, pack: Pack, index: Bytes) {
         let Some(copy) = self.copy_path(function, pack) else { return };
         let write = move || {

@@ -1,4 +1,5 @@
-//! Blobs on their way out of the origin.
+//! Downloads and verifies blobs from the object store, and records when a blob turns out to be
+//! lost.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,21 +18,24 @@ use super::{Origin, OriginError, TRANSFERS_MAX};
 use crate::hash::{Hasher, digest_of};
 use crate::store::{Store, StoreError};
 
-/// Who wants so many blobs of a pack gets all of it into the store: the others will be wanted next.
+/// If a request needs at least this many blobs from one pack, the whole pack is fetched, because
+/// the other blobs are likely to be needed next.
 const WHOLE_PACK_FROM: usize = 4;
 
-/// How often a blob is followed from one pack to the next.
+/// Maximum number of attempts to read a blob that keeps moving between packs.
 const MOVES_MAX: usize = 4;
 
-/// For how long the results of a space are checked after one of its blobs was not found.
+/// After a blob is found missing, action results in its namespace are checked for completeness for
+/// this long.
 const DOUBT_FOR: Duration = Duration::from_secs(600);
 
-/// When a blob of a space was not found last.
+/// The time at which a blob was last found missing, for each cache namespace.
 #[derive(Debug, Default)]
 pub(super) struct Doubts(Mutex<HashMap<Space, Instant>>);
 
 impl Origin {
-    /// Whether a blob was not found lately, so that results may name what is gone.
+    /// Whether a blob of this namespace was recently found missing, so that action results may
+    /// reference lost blobs.
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.0.doubts.0.lock().get(&self.1).is_some_and(|since| since.elapsed() < DOUBT_FOR)
     }
@@ -40,12 +44,12 @@ impl Origin {
         self.0.doubts.0.lock().insert(self.1, Instant::now());
     }
 
-    /// Brings blobs into the store, those that are here. Each is fetched once, however
-    /// many want it.
+    /// Downloads blobs into `store`, skipping blobs that the object store lacks. Concurrent
+    /// requests for one blob share a single download.
     ///
     /// # Errors
     ///
-    /// [`OriginError`].
+    /// [`DurableStoreError`].
     pub(crate) async fn fetch(
         &self,
         store: &Store,
@@ -119,7 +123,7 @@ impl Origin {
         }
     }
 
-    /// A blob in memory, verified; none where it is not here.
+    /// Reads a blob into memory and verifies its digest. Returns `None` if the blob is not found.
     pub(super) async fn read_blob(
         &self,
         function: DigestFunction,
@@ -155,14 +159,16 @@ impl Origin {
         let path = self.blob_path(function, digest);
         match self.read_dated(&path, digest.size).await? {
             Some((bytes, _)) if digest_of(function, &bytes) == *digest => return Ok(Some(bytes)),
-            // It may be too large to have been read.
+            // `None` can also mean that the object is larger than its digest allows, which is
+            // corruption.
             None if self.size(&path).await?.is_none_or(|(size, _)| size == digest.size) => (),
             Some(_) | None => self.discard(function, digest).await?,
         }
         Ok(None)
     }
 
-    /// The parts of a large blob in their order, several on the way at once; not verified.
+    /// Streams a large blob's parts in order, fetching several parts concurrently. The content is
+    /// not verified.
     async fn read_parts(
         &self,
         function: DigestFunction,
@@ -193,7 +199,7 @@ impl Origin {
         stream::iter((0..digest.size).step_by(PART_BYTES)).map(part).buffered(PARTS_MAX)
     }
 
-    /// Whether the blob's own object is what its name says. It goes if not.
+    /// Verifies a loose blob against its digest, and deletes the blob if it is corrupt.
     pub(super) async fn is_sound(
         &self,
         function: DigestFunction,
@@ -205,14 +211,14 @@ impl Origin {
         if self.reads_right(function, digest).await? {
             return Ok(true);
         }
-        // It says so where the object is gone, and removes one of another size.
+        // `read_parts` records a missing object and deletes an object of the wrong size.
         if self.read_parts(function, *digest).await?.is_some() {
             self.discard(function, digest).await?;
         }
         Ok(false)
     }
 
-    /// Whether it is there, and what its name says.
+    /// Whether the blob exists and matches its digest.
     pub(super) async fn reads_right(
         &self,
         function: DigestFunction,
@@ -237,7 +243,8 @@ impl Origin {
     pub(super) async fn note_gone(&self, function: DigestFunction, digest: &Digest) {
         self.doubt();
         if self.0.known.remove(self.key(function, digest)) {
-            // It will not have gone alone.
+            // A blob that was recently present has vanished, so other blobs have probably been lost
+            // too.
             self.0.known.clear();
             self.begin_epoch().await;
         }

@@ -1,11 +1,16 @@
-//! What a writer that was killed leaves in a directory.
+//! Removes the temporary files that killed writers leave in a directory store.
 //!
-//! 1. `object_store` writes `NAME#1`, or the next free number, and renames it. Its lists hide such files.
-//! 2. Nothing says whose one is: it may be of a coordinator on another machine that writes just now.
-//! 3. To remove that one is worse than an error: its name is free then, and its writer would rename what
-//!    a second one has half written.
-//! 4. So only those go that nobody wrote to for a day, by the clock of the file system, not of this machine.
-//! 5. Only in folders that are named, and through no link: the directory may have things of others.
+//! The `object_store` crate writes to `NAME#1`, or the next free number, and then renames the file.
+//! Its listings hide these files.
+//!
+//! A temporary file does not identify its writer, which may be a live coordinator on another
+//! machine. Deleting a live writer's file could corrupt the store: a second writer could reuse the
+//! name, and the first writer would then rename the second writer's partial file. A file is
+//! therefore removed only if it has not been modified for a day, according to the file system's
+//! clock rather than this machine's.
+//!
+//! The sweep covers only the given subdirectories and follows no symbolic links, because the
+//! store's directory may contain unrelated files.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,16 +22,18 @@ use steading_base::{if_there, off_thread};
 
 use super::{Origin, OriginError};
 
-/// For how long nobody wrote to a file that is taken to be left.
+/// A temporary file is considered abandoned if it has not been modified for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
 impl Origin {
-    /// Removes half-written files that were abandoned below these folders, and says how many. A bucket
-    /// has none: its own rules end uploads that were not completed. May be dropped at any time.
+    /// Removes abandoned temporary files under the given top-level directories, and returns how
+    /// many were removed. The future can safely be dropped at any time.
+    ///
+    /// This does nothing for a bucket, where lifecycle rules clean up incomplete uploads.
     ///
     /// # Errors
     ///
-    /// [`OriginError::Setting`]; some may be gone.
+    /// [`DurableStoreError::Setting`]. Some files may already have been removed.
     pub async fn sweep_staged(&self, folders: &[&str]) -> Result<usize, OriginError> {
         let Some(dir) = self.0.dir.clone() else { return Ok(0) };
         let failed = |error: io::Error| OriginError::Setting {
@@ -47,12 +54,13 @@ impl Origin {
     }
 }
 
-/// Sweeps one folder: how many files went, and the folders in it. Blocks.
+/// Sweeps one directory. Returns the number of removed files and the directory's subdirectories.
+/// This function blocks.
 fn sweep(folder: &Path, now: SystemTime) -> io::Result<(usize, Vec<PathBuf>)> {
     let (mut removed, mut below) = (0, Vec::new());
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        // It may be gone by now, here and further down.
+        // The entry may be deleted concurrently, so errors are ignored here and below.
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
             below.push(entry.path());
@@ -67,7 +75,8 @@ fn sweep(folder: &Path, now: SystemTime) -> io::Result<(usize, Vec<PathBuf>)> {
     Ok((removed, below))
 }
 
-/// As `object_store` tells them. In the name of an object it writes `#` as `%23`.
+/// Whether `name` is a temporary file of the `object_store` crate. In real object names, the crate
+/// escapes `#` as `%23`.
 fn is_staged(name: &OsStr) -> bool {
     let number = name.to_str().and_then(|name| name.split_once('#')).map(|(_, number)| number);
     number.is_some_and(|number| !number.is_empty() && number.bytes().all(|it| it.is_ascii_digit()))

@@ -1,3 +1,6 @@
+//! Tests how coordinators share blobs, action results and named objects through the object store,
+//! including corruption, loss and an unmounted directory.
+
 pub(crate) mod bucket;
 mod damage;
 mod packs;
@@ -33,7 +36,7 @@ async fn what_one_coordinator_took_another_has() {
             let held = other.store().get(Blake3, digest).unwrap();
             assert!(held.is_some_and(|held| held == bytes), "{digest} of {}", places.name);
         }
-        // A function of its own has blobs of its own.
+        // Each digest function has a separate set of blobs.
         let sha = digest_of(Sha256, b"small");
         assert_eq!(other.missing(Sha256, vec![sha]).await.unwrap(), [sha]);
     }
@@ -105,7 +108,7 @@ async fn many_who_want_one_blob_at_once_all_get_it() {
     while let Some(ended) = wanting.join_next().await {
         ended.unwrap();
     }
-    // Nobody is remembered.
+    // No transfer lock is left behind.
     assert!(other.origin().unwrap().0.moving.is_empty());
 }
 
@@ -141,7 +144,7 @@ async fn a_result_is_shared_and_goes_when_a_blob_of_it_is_gone() {
         for (scope, function) in [("other", Blake3), ("project", Sha256), ("Pro/ject", Blake3)] {
             assert_eq!(other.action(scope, function, &action).await.unwrap(), None);
         }
-        // Gone from the origin, and a third one never had it.
+        // Delete a blob from the object store, and use a third coordinator that has no local copy.
         let file = digest_of(Blake3, b"deep");
         let third = places.coordinator();
         let origin = third.origin().unwrap();
@@ -164,7 +167,7 @@ async fn a_blob_that_is_gone_is_put_back_by_whoever_still_has_it() {
     let action = digest_of(Blake3, b"action");
     one.put_action("project", Blake3, &action, tree_result(&one)).await.unwrap();
     std::fs::remove_file(places.file(&digest_of(Blake3, b"deep"))).unwrap();
-    // Started again: it remembers nothing, and has its store.
+    // Simulate a restart: the in-memory caches are empty, but the local store remains.
     let origin = Some(Origin::directory(places.dir.path()).unwrap());
     let actions = ActionCache::open(one.store()).unwrap();
     let again = Front::new(one.store().clone(), actions, origin);
@@ -180,7 +183,8 @@ async fn what_a_directory_lacks_since_it_was_restored_is_put_there_again() {
     let blob = put(&one, &[b"today's"]).await;
     assert_eq!(two.missing(Blake3, blob.clone()).await.unwrap(), []);
     assert_eq!(one.missing(Blake3, blob.clone()).await.unwrap(), []);
-    // Yesterday's copy: there is what was there then, as old as it was then.
+    // Simulate restoring yesterday's backup: the new blob is gone, and the epoch marker is a day
+    // old.
     std::fs::remove_file(places.file(&blob[0])).unwrap();
     let since = File::options().write(true).open(places.dir.path().join("known/since")).unwrap();
     since.set_modified(SystemTime::now() - Duration::from_secs(86_400)).unwrap();
@@ -190,7 +194,7 @@ async fn what_a_directory_lacks_since_it_was_restored_is_put_there_again() {
     put(&two, &[b"today's"]).await;
     assert_eq!(one.missing(Blake3, blob.clone()).await.unwrap(), []);
 
-    // What one of them finds rotten, all believe to be gone.
+    // When one coordinator finds a blob corrupt, all coordinators report the blob as missing.
     std::fs::write(places.file(&blob[0]), b"tod@y's").unwrap();
     let three = places.coordinator();
     three.bring(Blake3, &blob).await.unwrap();
@@ -221,7 +225,7 @@ async fn what_a_store_knew_while_it_was_the_origin_goes_along_to_one() {
         let [action, broken] = [b"action", b"broken"].map(|name| digest_of(Blake3, name));
         let entry = ActionEntry { writer: "agent/a".to_owned(), ..tree_result(&alone) };
         alone.put_action("project", Blake3, &action, entry.clone()).await.unwrap();
-        // Of one, what it names is gone; and somebody left a file that is none.
+        // Add a result whose blob is lost, and a stray file that is not an entry.
         let (lost, held) = (digest_of(Blake3, b"lost"), b"lost");
         store.put(Blake3, held).unwrap();
         let result =
@@ -259,7 +263,7 @@ async fn objects_of_other_kinds_are_put_read_and_removed_by_folder() {
         again.remove_objects(["logs", "1"]).await.unwrap();
         again.remove_objects(["logs", "1"]).await.unwrap();
         assert_eq!((read("1", "a").await, read("1", "b").await), (None, None));
-        // A folder is not what its name begins with.
+        // Removing the directory `1` must not affect the directory `12`.
         assert!(read("12", "a").await.is_some(), "{}", places.name);
         again.adopt("a1b2").await.unwrap();
         assert!(origin.is_adopted("a1b2").await.unwrap());
@@ -338,7 +342,7 @@ fn other_users_do_not_look_into_a_directory_that_was_made_here() {
     let mode = || std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
     Origin::directory(&path).unwrap();
     assert_eq!(mode() & 0o027, 0);
-    // One that is there keeps what its owner gave it.
+    // An existing directory keeps its permissions.
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o775)).unwrap();
     Origin::directory(&path).unwrap();
     assert_eq!(mode(), 0o775);
@@ -353,9 +357,10 @@ fn a_tree_that_cannot_be_read_now_is_not_taken_for_one_that_names_nothing() {
     let result = tree_result(&front).result;
     let root = result.output_directories[0].root_directory_digest.as_ref();
     let root = crate::tree::wire_digest(root).unwrap();
-    // Two folders, and the file.
+    // Two directories and one file.
     assert_eq!(front.tree_blobs(Blake3, &root).unwrap().len(), 3);
-    // The file of a blob is never a link: to open it fails, which says nothing of the blob.
+    // Replace the blob with a symbolic link. Opening it then fails with an I/O error instead of
+    // reporting a missing blob.
     let hex = root.hash_hex();
     let file = dir.path().join(format!("blobs/blake3/{}/{hex}-{}", &hex[..2], root.size));
     let aside = dir.path().join("aside");
@@ -369,7 +374,7 @@ fn a_tree_that_cannot_be_read_now_is_not_taken_for_one_that_names_nothing() {
     let inner = blobs.into_iter().find(|it| !others.contains(it)).unwrap();
     store.discard(Blake3, &inner, &store.open_blob(Blake3, &inner).unwrap().unwrap());
     assert_eq!(front.tree_blobs(Blake3, &root).unwrap(), [root, inner], "what is lost is named");
-    // Gone, and no tree at all: these name nothing more.
+    // A missing root and a malformed root each yield only the root itself.
     std::fs::remove_file(&file).unwrap();
     assert_eq!(front.tree_blobs(Blake3, &root).unwrap(), [root]);
     let none = store.put(Blake3, b"no tree").unwrap();
@@ -398,12 +403,12 @@ fn a_bucket_is_told_only_the_variables_of_clouds() {
     assert_eq!(told, ["AWS_REGION", "GOOGLE_BASE_URL"]);
 }
 
-/// Where coordinators keep their blobs, and their origin.
+/// An object store backend, with a temporary directory for the coordinators' local stores.
 struct Places {
     name: &'static str,
     dir: TempDir,
     objects: Option<Arc<InMemory>>,
-    /// A real one, with a prefix that nobody else has there.
+    /// The URL of a real bucket, and a prefix that is unique to this test.
     bucket: Option<(String, String)>,
 }
 
@@ -427,7 +432,7 @@ impl Places {
         Self { name: "directory", dir: tempfile::tempdir().unwrap(), objects: None, bucket: None }
     }
 
-    /// A coordinator that was just started with an empty disk.
+    /// Returns the tiered store of a newly started coordinator with an empty disk.
     fn coordinator(&self) -> Front {
         let origin = match (&self.objects, &self.bucket) {
             (Some(objects), _) => Origin::over(Arc::clone(objects) as _, "farm"),
@@ -441,7 +446,7 @@ impl Places {
         Front::new(store, actions, Some(origin))
     }
 
-    /// The blob's file in the directory.
+    /// Returns the path of a blob's file in a directory store.
     fn file(&self, digest: &Digest) -> PathBuf {
         let hex = digest.hash_hex();
         let name = format!("{hex}-{}", digest.size);
@@ -459,7 +464,7 @@ async fn put(front: &Front, blobs: &[&[u8]]) -> Vec<Digest> {
     digests
 }
 
-/// A result whose one file lies two folders deep, all of it in the store alone.
+/// Builds a result with one file in nested directories. Its blobs exist only in the local store.
 fn tree_result(front: &Front) -> ActionEntry {
     let digest = front.store().put(Blake3, b"deep").unwrap();
     let file = Entry::File(FileEntry { digest, executable: false, mode: None });

@@ -1,4 +1,5 @@
-//! The asker's end: one request to one holder, whose blobs go into the store as they come.
+//! The client side of the peer protocol. It sends a request to one peer and writes the blobs to the
+//! local store as they arrive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,23 +21,24 @@ use super::{BUSY, DENIED, FULL, HERE, IDLE_MAX, LACKED, Line, PIECE_BYTES, may_b
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 
-/// How long a holder may take to begin its answer, and then for each piece of it.
+/// Timeouts for the first byte of a peer's response, and for each piece after that.
 pub(crate) const BEGIN_MAX: Duration = Duration::from_millis(200);
 pub(crate) const PIECE_MAX: Duration = Duration::from_secs(3);
 
-/// Who drips is late, too: each byte earns so much time, which asks for a megabyte a second.
+/// Each received byte extends the response's time budget by this much, so a peer must send at least
+/// 1 MB/s on average.
 const BYTE_MAX: Duration = Duration::from_micros(1);
 
-/// Why a request did not come to its end.
+/// The reason why a request to a peer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
     Late,
     Busy,
-    /// The ticket is over, or of an earlier start.
+    /// The ticket has expired, or was issued before the peer restarted.
     Denied,
     Unreachable,
     WrongBytes,
-    /// This machine's disk fails, or it has no more sockets.
+    /// A local problem: this machine's disk failed, or no more sockets can be opened.
     Own,
 }
 
@@ -59,12 +61,12 @@ impl From<StoreError> for Trouble {
 
 type Dial = dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn Line>>> + Send + Sync;
 
-/// Connections to one holder: as many as there were requests at once.
+/// A connection pool for one peer. The pool grows to the number of concurrent requests.
 pub struct Lines {
     pub endpoint: String,
     dial: Box<Dial>,
     ticket: String,
-    /// With the time of their last request.
+    /// Idle connections, with the time of each connection's last request.
     idle: Mutex<Vec<(Instant, Box<dyn Line>)>>,
 }
 
@@ -75,7 +77,8 @@ impl fmt::Debug for Lines {
 }
 
 impl Lines {
-    /// To the agent of this name at `https://HOST:PORT`, made when they are needed. `ticket`: what opens its store.
+    /// Creates a client for the agent `name` at `endpoint` (`https://HOST:PORT`). Connections are
+    /// opened on demand. `ticket` authorizes reads from the agent's store.
     pub fn to_agent(endpoint: &str, name: &str, identity: Arc<Identity>, ticket: String) -> Self {
         let to = (endpoint.to_owned(), name.to_owned(), identity);
         let dial = move || {
@@ -93,11 +96,14 @@ impl Lines {
         Self { endpoint: String::new(), dial, ticket, idle: Mutex::default() }
     }
 
-    /// Asks for a batch, or a large blob. `begun` is called once the answer begins, or does not.
+    /// Downloads a batch of small blobs, or one large blob. `begun` is called when the response
+    /// starts or the attempt to get a response fails.
+    ///
+    /// On both success and failure, `wanted` is left with the blobs that were not received.
     ///
     /// # Errors
     ///
-    /// [`Trouble`]. However it ends, what did not come is left in `wanted`.
+    /// [`PeerError`].
     pub async fn fetch(
         &self,
         store: &Store,
@@ -127,13 +133,14 @@ impl Lines {
         Ok(())
     }
 
-    /// The first byte of the answer, and where the rest comes.
+    /// Sends a request. Returns the response's status byte and the connection that carries the rest
+    /// of the response.
     pub(super) async fn ask(
         &self,
         function: DigestFunction,
         digests: &[Digest],
     ) -> io::Result<(u8, Box<dyn Line>)> {
-        // Not one that the holder may be closing.
+        // Do not reuse a connection that is close to the peer's idle timeout.
         let idle = self.idle.lock().pop().filter(|(asked, _)| asked.elapsed() < IDLE_MAX / 2);
         let mut line = match idle {
             Some((_, line)) => line,
@@ -148,18 +155,19 @@ impl Lines {
     }
 }
 
-/// One that has begun. Its methods block.
+/// A response that is being received. Its methods block on disk I/O.
 struct Answer {
     line: Box<dyn Line>,
     store: Store,
     function: DigestFunction,
     piece: Vec<u8>,
-    /// How long it may still be waited for. This machine's disk takes nothing of that.
+    /// The remaining time budget for network reads. Time spent on the local disk is not deducted.
     patience: Duration,
 }
 
 impl Answer {
-    /// What did not come, and the connection if it is of further use.
+    /// Receives all blobs. Returns the digests that were not received, and the connection if it can
+    /// be reused.
     async fn all(mut self, digests: Vec<Digest>) -> (Vec<Digest>, Result<Box<dyn Line>, Trouble>) {
         let (mut left, mut came) = (Vec::new(), Ok(true));
         for digest in digests {
@@ -172,7 +180,7 @@ impl Answer {
         (left, came.map(|_| self.line))
     }
 
-    /// False: the holder lacks it.
+    /// Receives and stores one blob. Returns false if the peer does not have the blob.
     async fn blob(&mut self, digest: &Digest) -> Result<bool, Trouble> {
         if !self.next(piece(digest, 0)).await? {
             return Ok(false);
@@ -197,7 +205,8 @@ impl Answer {
         Ok(true)
     }
 
-    /// Reads a piece of so many bytes, if one comes.
+    /// Reads the next piece, which is `bytes` long. Returns false if the peer reports the blob as
+    /// missing.
     async fn next(&mut self, bytes: usize) -> Result<bool, Trouble> {
         let (began, wait) = (Instant::now(), self.patience.min(PIECE_MAX));
         let read = async {

@@ -1,4 +1,5 @@
-//! The holder's end: the blobs of its store, to be read, by ticket.
+//! The server side of the peer protocol. It serves blobs from the local store to agents that
+//! present a valid ticket.
 
 use std::error::Error;
 use std::io;
@@ -27,27 +28,31 @@ use super::{
 use crate::hash::Hasher;
 use crate::store::Store;
 
-/// Requests that are answered at once. Who comes then is refused, and asks somebody else.
+/// Maximum number of requests that are served concurrently. Further requests get `BUSY`, and the
+/// client tries another source.
 pub(super) const READS_MAX: usize = 8;
 
-/// Nobody but agents gets anything here.
+/// Limits on incoming connections. The limits for non-agents are small, because only agents are
+/// served.
 const ROOM: Room = Room { handshakes: 256, strangers: 4, clients: 4 };
 
-/// Connections that are kept, of all agents and of one. As many again are being told so, each for a moment.
+/// Maximum number of open connections, in total and per agent. Up to `CONNECTIONS_MAX` additional
+/// connections are held briefly so that they can be sent `FULL`.
 pub(super) const LINES_MAX: usize = 256;
 pub(super) const LINES_OF_ONE_MAX: usize = 32;
 const TELL_MAX: Duration = Duration::from_secs(1);
 
-/// A batch has some 4,000 digests at most, of about 80 bytes.
+/// Maximum size of a request. A batch has at most about 4,000 digests of about 80 bytes each.
 pub(super) const REQUEST_BYTES_MAX: u32 = 512 << 10;
 
-/// How long an asker may take over a piece: who is gone must not keep a turn.
+/// Timeout for sending one piece, so that a dead client does not keep its request slot.
 pub(super) const SEND_MAX: Duration = Duration::from_secs(10);
 
-/// Smaller blobs are sent together, bytes.
+/// Size of the write buffer, which coalesces small blobs.
 const GATHERED_BYTES: usize = 64 << 10;
 
-/// Serves the store to agents that show a ticket of this key. It never ends; dropped, it takes its connections along.
+/// Serves `store` to agents that present a ticket issued with `key`. Dropping the future closes all
+/// connections.
 pub async fn lend(listener: TcpListener, identity: Arc<Identity>, store: Store, key: [u8; 32]) {
     let (lender, mut lines) = (Lender::new(&store, key), JoinSet::new());
     let mut incoming = Box::pin(tls::accept(listener, identity, ROOM));
@@ -65,7 +70,7 @@ pub(crate) struct Lender {
     store: Store,
     key: [u8; 32],
     turns: Arc<Semaphore>,
-    /// One for each connection.
+    /// The client name of each open connection.
     askers: Arc<Mutex<Vec<Weak<String>>>>,
 }
 
@@ -79,11 +84,13 @@ impl Lender {
         }
     }
 
-    /// Until the connection breaks or idles. `asker`: by its certificate.
+    /// Serves requests until the connection fails or becomes idle. `client` is the agent name from
+    /// the client's certificate.
     pub(crate) async fn serve(self, line: Box<dyn Line>, asker: String) -> io::Result<()> {
         let mut line = BufWriter::with_capacity(GATHERED_BYTES, line);
         let Some(asker) = self.admit(asker) else {
-            // Closed on a request that was not read, it would be reset.
+            // Read the request first, because closing a socket with unread data resets the
+            // connection.
             timeout(TELL_MAX, request(&mut line)).await??;
             return refuse(line, FULL).await;
         };
@@ -107,7 +114,8 @@ impl Lender {
         }
     }
 
-    /// The connection counts while the answer lives.
+    /// Registers a connection if the limits allow it. The connection counts toward the limits until
+    /// the returned value is dropped.
     fn admit(&self, asker: String) -> Option<Arc<String>> {
         let (mut all, asker) = (self.askers.lock(), Arc::new(asker));
         all.retain(|it| it.strong_count() > 0);
@@ -137,7 +145,7 @@ async fn request(line: &mut impl Line) -> io::Result<Vec<u8>> {
     line.read_exact(&mut request).await.map(|_| request)
 }
 
-/// Blocks. What the disk does not give is lacked.
+/// Sends one blob, blocking on disk I/O. An unreadable or corrupt blob is reported as missing.
 async fn send_blob(
     line: &mut impl Line,
     store: &Store,

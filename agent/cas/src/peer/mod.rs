@@ -4,10 +4,10 @@
 //! # Protocol
 //!
 //! 1. The client sends a four-byte big-endian length and REAPI's `BatchReadBlobsRequest`. The
-//!    instance name is a ticket (see `ticket.rs`).
-//! 2. The peer sends one status byte: `HERE` (the blobs follow), `BUSY` (too many requests), `FULL`
+//!    instance name is a ticket (see the `ticket` module).
+//! 2. The peer sends one status byte: `OK` (the blobs follow), `BUSY` (too many requests), `FULL`
 //!    (too many connections) or `DENIED`. `FULL` and `DENIED` end the connection.
-//! 3. For each 1 MiB piece of each blob, the peer sends either `HERE` and the bytes, or `LACKED`,
+//! 3. For each 1 MiB piece of each blob, the peer sends either `OK` and the bytes, or `MISSING`,
 //!    which reports the blob as missing and skips its remaining pieces.
 //! 4. The peer sends the last piece of a blob only after it has verified the whole blob.
 //!
@@ -60,10 +60,10 @@ const BUSY: u8 = b'B';
 const FULL: u8 = b'F';
 const DENIED: u8 = b'D';
 
-/// Of each piece of a blob but the last.
+/// Size of each piece of a blob, except for the last piece.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// How long a holder waits for the next request of a connection.
+/// How long a peer keeps an idle connection open.
 const IDLE_MAX: Duration = Duration::from_secs(20);
 
 /// A connection between two agents.
@@ -71,12 +71,13 @@ pub(crate) trait Line: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Line for T {}
 
-/// Bytes of the piece that begins at `offset`.
+/// Returns the length of the piece that begins at `offset`.
 fn piece(digest: &Digest, offset: u64) -> usize {
     (digest.size - offset).min(PIECE_BYTES) as usize
 }
 
-/// Polls `work` on threads that may block, and holds none while it waits. Dropped, it ends at its next wait or yield.
+/// Polls `work` on the blocking thread pool, without occupying a thread while `work` is pending. If
+/// the returned future is dropped, `work` stops at its next await point.
 async fn may_block<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
     struct Bell(Notify);
     impl Wake for Bell {

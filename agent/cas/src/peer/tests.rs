@@ -1,4 +1,5 @@
-//! Both ends with nothing between them, in virtual time. Holders that misbehave are in the tests of `remote/fetch.rs`.
+//! Tests the peer client and server over an in-memory connection, in virtual time. The tests of
+//! `RemoteBlobs::fetch` cover misbehaving peers.
 
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::{fs, io};
@@ -174,7 +175,7 @@ impl Two {
         self.dir.path().join(format!("holder/blobs/blake3/{}/{hex}-{}", &hex[..2], digest.size))
     }
 
-    /// What is lacked.
+    /// Fetches blobs and returns the digests that the peer did not have.
     async fn fetch(&self, digests: &[Digest]) -> Result<Vec<Digest>, Trouble> {
         let mut wanted = digests.to_vec();
         self.lines.fetch(&self.asker, Blake3, &mut wanted, || ()).await.map(|()| wanted)

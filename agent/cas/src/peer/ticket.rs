@@ -16,10 +16,11 @@
 
 use steading_model::Space;
 
-/// For how long a ticket is good, milliseconds.
+/// Lifetime of a ticket.
 const TICKET_MS: u64 = 600_000;
 
-/// What lets the agent `asker` read the blobs of a space at the holder that has this key.
+/// Issues a ticket that lets the agent `client` read the blobs of `space` from the peer that owns
+/// `key`.
 pub fn ticket(key: &[u8; 32], space: Space, asker: &str, now_ms: u64) -> String {
     let end_ms = now_ms.saturating_add(TICKET_MS);
     format!("{space}/{end_ms}/{}", seal(key, space, end_ms, asker).to_hex())
@@ -29,7 +30,8 @@ fn seal(key: &[u8; 32], space: Space, end_ms: u64, asker: &str) -> blake3::Hash 
     blake3::keyed_hash(key, format!("{space}/{end_ms}/{asker}").as_bytes())
 }
 
-/// What the ticket opens for this agent.
+/// Verifies a ticket presented by the agent `client`, and returns the cache namespace that the
+/// ticket grants access to.
 pub(super) fn opens(key: &[u8; 32], ticket: &str, asker: &str, now_ms: u64) -> Option<Space> {
     let mut parts = ticket.splitn(3, '/');
     let (space, end_ms) = (Space::parse(parts.next()?)?, parts.next()?.parse().ok()?);

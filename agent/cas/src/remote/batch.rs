@@ -1,5 +1,6 @@
-//! `BatchReadBlobs`, whose answer is read here: tonic would copy it into one buffer, and the published types each blob
-//! out of that. A blob that came in one frame stays where it is.
+//! A `BatchReadBlobs` client that decodes the response itself to avoid two copies. tonic would copy
+//! the response into one buffer, and the generated types would copy each blob out of that buffer.
+//! Here, a blob that arrives in a single frame is not copied.
 
 use std::collections::HashMap;
 
@@ -42,7 +43,7 @@ struct Blob {
     status: Option<Verdict>,
 }
 
-/// `google.rpc.Status`, without the list that nobody reads.
+/// `google.rpc.Status`, reduced to the one field that the client reads.
 #[derive(prost::Message)]
 struct Verdict {
     #[prost(int32, tag = "1")]
@@ -76,7 +77,8 @@ impl RemoteBlobs {
 }
 
 impl Batch {
-    /// By gRPC's `PROTOCOL-HTTP2.md`. `asked`: for how many blobs.
+    /// Reads a unary gRPC response as specified in gRPC's `PROTOCOL-HTTP2.md`. `requested` is the
+    /// number of blobs in the request.
     async fn read(answer: Response<Body>, asked: usize) -> Result<Self, Status> {
         let (head, mut body) = answer.into_parts();
         let judge = |status: Status| if status.code() == Code::Ok { Ok(()) } else { Err(status) };
@@ -102,7 +104,8 @@ impl Batch {
         }
     }
 
-    /// What comes behind so many blobs is not read: each takes more memory than it has bytes.
+    /// Decodes at most `blobs` entries and ignores the rest. This bounds memory use, because a
+    /// decoded entry can be much larger than its encoding.
     fn of_at_most(blobs: usize, mut bytes: Pieces) -> Result<Self, prost::DecodeError> {
         let mut batch = Self::default();
         while bytes.has_remaining() && batch.responses.len() < blobs {
@@ -112,7 +115,8 @@ impl Batch {
         Ok(batch)
     }
 
-    /// The blobs that were asked for; none for those that the server lacks.
+    /// Verifies the response and returns the requested blobs in order, with `None` for each blob
+    /// that the server lacks.
     pub(super) fn verified(
         self,
         function: DigestFunction,
@@ -138,7 +142,8 @@ impl Batch {
     }
 }
 
-/// Of an answer without gRPC's own status, by its `http-grpc-status-mapping.md`.
+/// Derives a status for a response that has no gRPC status, following gRPC's
+/// `http-grpc-status-mapping.md`.
 fn of_http(status: StatusCode) -> Status {
     let code = match status.as_u16() {
         400 => Code::Internal,

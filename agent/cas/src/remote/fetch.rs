@@ -1,7 +1,10 @@
-//! Blobs into a store: from other agents as far as they have them at once, and from the server.
+//! Downloads blobs into a local store, from peer agents where possible and otherwise from the
+//! server.
 //!
-//! Peers only save bytes. What a holder lacks, refuses or does not begin to send in time is asked of the next one, and in
-//! the end of the server; whatever comes is hashed. So a holder may still be fetching, have evicted half, hang or lie.
+//! Peers only save bandwidth. If a peer lacks a blob, rejects the request or responds too slowly,
+//! the client tries the next peer and finally the server. All received data is verified against its
+//! digest. It is therefore safe for a peer to be still downloading, to have evicted blobs, to hang
+//! or to send wrong data.
 
 #[cfg(test)]
 mod tests;
@@ -25,69 +28,76 @@ use crate::peer::ask::BEGIN_MAX;
 use crate::peer::{Lines, Trouble};
 use crate::store::Store;
 
-/// For less than this nobody is asked who has it, bytes.
+/// Downloads up to this total size skip the search for peers.
 const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
 
-/// How long batches wait for a holder's first word to another one: a handshake within a zone, several times over.
+/// How long other batches wait for a peer's first response before they skip that peer. This is
+/// several times the duration of a handshake within a zone.
 const FIRST_WORD_MAX: Duration = Duration::from_millis(50);
 
-/// For how long a holder that was late is not asked; twice as long each time in a row, and after so many not at all.
+/// Backoff after a peer times out, which doubles with each consecutive timeout. After
+/// `TIMEOUTS_MAX` timeouts the peer is no longer used.
 const REST: Duration = Duration::from_millis(250);
 const LATE_MAX: u32 = 5;
 
-/// How often blobs that somebody else was fetching are looked for again.
+/// Maximum number of rounds of waiting for blobs that other callers are downloading.
 const FETCH_ROUNDS_MAX: usize = 16;
 
-/// Blobs that somebody is fetching; the sender is dropped when they are done.
+/// The blobs that are being downloaded. Each channel closes when its download ends.
 pub(super) type Flights = Mutex<HashMap<(Space, Digest), watch::Receiver<()>>>;
 
-/// Knows who else has something. Its answers come soon, or are empty.
+/// Peer discovery for trees and blobs. Implementations must respond quickly, and return no peers if
+/// they cannot.
 #[tonic::async_trait]
 pub trait Peers: fmt::Debug + Send + Sync {
-    /// Says that this machine has this tree or blob, or is about to. Answers who said so before.
+    /// Registers this machine as a current or future source of the tree or blob `root`. Returns the
+    /// peers that registered earlier.
     async fn share(&self, root: Digest) -> Vec<Holder>;
 
-    /// The same without waiting. It may be lost.
+    /// Like `share`, but does not wait for a response. The registration may be lost.
     fn announce(&self, _root: Digest) {}
 
-    /// The holder is not to be named again for a while, as the fault deserves.
+    /// Reports a faulty peer, so that the peer is not suggested again for a period that depends on
+    /// the fault.
     async fn blame(&self, holder: &Holder, fault: Fault);
 }
 
-/// What a holder did wrong.
+/// The way in which a peer misbehaved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Once, and it brought nothing: a busy moment, unless that happens again.
+    /// The peer timed out once without sending any blob. This is treated as momentary load unless
+    /// it recurs.
     Late,
     Unreachable,
     WrongBytes,
 }
 
-/// Another agent that may have what is wanted.
+/// A peer agent that may have the requested blobs.
 #[derive(Debug)]
 pub struct Holder {
     pub name: String,
     pub lines: Lines,
     seen: Mutex<Seen>,
     first_asked: OnceLock<Instant>,
-    /// An answer has begun, or was waited for in vain.
+    /// Set once the first request has received a response or failed.
     known: SetOnce<()>,
 }
 
-/// Within one fetch.
+/// A peer's behaviour during one fetch.
 #[derive(Debug, Default)]
 struct Seen {
     has_answered: bool,
-    /// How often it was late in a row, and until when it rests for that.
+    /// The number of consecutive timeouts, and the end of the current backoff.
     late: u32,
     rests_until: Option<Instant>,
-    /// After its rest one request tries it, and the others go on.
+    /// Start time of the latest request. After a backoff, only one request probes the peer while
+    /// the other requests skip it.
     asked: Option<Instant>,
     fault: Option<Fault>,
 }
 
 impl Holder {
-    /// One that was not asked yet.
+    /// Creates a peer that has not been contacted yet.
     pub fn new(name: String, lines: Lines) -> Self {
         Self {
             name,
@@ -98,7 +108,8 @@ impl Holder {
         }
     }
 
-    /// Whether another batch is still finding out if anybody is there. Else all would stand at a closed firewall.
+    /// Whether another batch is still waiting for this peer's first response. Skipping such a peer
+    /// keeps a firewall that drops packets from stalling every batch.
     async fn is_in_doubt(&self) -> bool {
         if self.first_asked.set(Instant::now()).is_ok() {
             return false;
@@ -114,13 +125,13 @@ impl Holder {
         may
     }
 
-    /// How a request ended. `began`: when.
+    /// Records the outcome of a request that started at `began`.
     fn note(&self, began: Instant, trouble: Option<Trouble>, brought_some: bool) {
         let mut seen = self.seen.lock();
         seen.has_answered |= brought_some;
         match trouble {
             None => (seen.has_answered, seen.late) = (true, 0),
-            // Those that were late together count once.
+            // Concurrent requests that time out together count as one timeout.
             Some(Trouble::Late) if seen.rests_until.is_some_and(|it| began < it) => (),
             Some(Trouble::Late) => {
                 seen.rests_until = Some(Instant::now() + REST * (1 << seen.late.min(LATE_MAX)));
@@ -141,12 +152,14 @@ impl Seen {
 }
 
 impl RemoteBlobs {
-    /// Fetches into the store what it lacks of these blobs, each once however many ask. `root`: what others
-    /// know all of them by; a blob that is wanted alone is its own.
+    /// Downloads the blobs that `store` lacks. Concurrent callers share the download of each blob.
+    ///
+    /// `root` identifies the set of blobs for peer discovery. For a single blob, it defaults to
+    /// that blob's digest.
     ///
     /// # Errors
     ///
-    /// [`BlobsError::Missing`] names all that the server lacks.
+    /// [`BlobsError::Missing`] lists every blob that the server lacks.
     pub(crate) async fn fetch(
         &self,
         store: &Store,
@@ -156,7 +169,8 @@ impl RemoteBlobs {
         let mut wanted = store.lacks(self.function, digests.to_vec()).await;
         let root = root.or(alone(digests));
         if !is_shared(&wanted) {
-            // Who lacks little or nothing, as after a small commit, is the best holder.
+            // Register as a source without looking for peers. An agent that already has nearly
+            // everything, as after a small commit, is the best source.
             self.announce(digests, root);
         }
         let holders = self.share(&wanted, root).await;
@@ -166,12 +180,14 @@ impl RemoteBlobs {
             }
             let (flight, others) = self.take_off(store.space(), &wanted);
             let fetched = self.fetch_mine(store, flight.digests.clone(), &holders).await;
-            // Landed before waiting for others, who may wait for these.
+            // Release these downloads before waiting for other callers, which may be waiting for
+            // them.
             drop(flight);
             self.blame(&holders).await;
             fetched?;
             for mut other in others {
-                // Closed, whether they got it or not: the next round tells.
+                // The channel closes whether or not the download succeeded. The next round checks
+                // the store.
                 let _ = other.changed().await;
             }
             wanted.retain(|digest| !store.is_listed(self.function, digest));
@@ -179,7 +195,8 @@ impl RemoteBlobs {
         if wanted.is_empty() { Ok(()) } else { Err(BlobsError::Missing(wanted)) }
     }
 
-    /// Says that this machine has these blobs, or will, if they are worth it. Answers who else does.
+    /// Registers this machine as a source of `root` if the blobs are large enough to share. Returns
+    /// the other peers that have them.
     pub(super) async fn share(&self, digests: &[Digest], root: Option<Digest>) -> Vec<Holder> {
         match (&self.peers, root) {
             (Some(peers), Some(root)) if is_shared(digests) => peers.share(root).await,
@@ -187,7 +204,7 @@ impl RemoteBlobs {
         }
     }
 
-    /// The same without an answer.
+    /// Like `share`, but does not wait for the list of peers.
     pub(crate) fn announce(&self, digests: &[Digest], root: Option<Digest>) {
         if let Some((peers, root)) = self.peers.as_ref().zip(root).filter(|_| is_shared(digests)) {
             peers.announce(root);
@@ -212,7 +229,8 @@ impl RemoteBlobs {
         }
     }
 
-    /// Takes those of the blobs that nobody is fetching; of the others, their end.
+    /// Claims the blobs that no other caller is downloading. Also returns a completion signal for
+    /// each of the remaining blobs.
     fn take_off(&self, space: Space, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
         let (sender, receiver) = watch::channel(());
         let mut flights = self.inner.flights.lock();
@@ -235,12 +253,13 @@ impl RemoteBlobs {
         mut digests: Vec<Digest>,
         holders: &[Holder],
     ) -> Result<(), BlobsError> {
-        // Those of a batch lie in few folders, here and there.
+        // Sort by digest, so that each batch touches few shard directories on either machine.
         digests.sort_unstable();
         let (small, large): (Vec<Digest>, Vec<Digest>) = digests.into_iter().partition(is_small);
         let mut requests = batches(small);
         requests.extend(large.into_iter().map(|digest| vec![digest]));
-        // An order of its own: those who begin together soon have something for each other.
+        // Resume partial downloads first, and shuffle the rest. Agents that start together then
+        // soon have different blobs to exchange.
         let order = RandomState::new();
         requests.sort_by_cached_key(|request| {
             request.first().map(|it| (!self.has_begun(it), order.hash_one(it)))
@@ -249,7 +268,8 @@ impl RemoteBlobs {
             for turn in 0..holders.len() {
                 let holder = &holders[(number + turn) % holders.len()];
                 let Some(first) = wanted.first() else { break };
-                // A large blob is worth the whole wait.
+                // Only small batches skip an unconfirmed peer. A large blob is worth the full
+                // timeout.
                 if (is_small(first) && holder.is_in_doubt().await) || !holder.may_be_asked() {
                     continue;
                 }
@@ -268,7 +288,8 @@ impl RemoteBlobs {
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
     }
 
-    /// Fetches a batch, or one large blob. Answers what the server lacks.
+    /// Downloads a batch or one large blob from the server. Returns the digests that the server
+    /// lacks.
     async fn request(&self, store: &Store, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         let (store, function) = (store.clone(), self.function);
         match *digests {
@@ -291,7 +312,7 @@ impl RemoteBlobs {
     }
 }
 
-/// The one of a list of one.
+/// Returns the digest if the list has exactly one element.
 pub(super) fn alone(digests: &[Digest]) -> Option<Digest> {
     digests.first().copied().filter(|_| digests.len() == 1)
 }
@@ -305,7 +326,8 @@ fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {
     metrics::counter!("steading_agent_fetched_bytes_total", "from" => from).increment(fetched);
 }
 
-/// Blobs that this caller is fetching. However it ends, those who wait for it go on.
+/// A claim on the blobs that one caller is downloading. Dropping the claim wakes the callers that
+/// wait for those blobs.
 struct Flight {
     inner: Arc<Inner>,
     space: Space,

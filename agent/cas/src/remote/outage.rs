@@ -1,4 +1,5 @@
-//! For how long a farm has been away, as a transfer sees it that is tried again.
+//! Distinguishes separate outages during one long transfer, so that each outage gets a fresh retry
+//! timeout.
 
 use std::time::Duration;
 
@@ -7,18 +8,21 @@ use steading_proto::leader::is_broken;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// A transfer that went on for so long before its connection broke was being served.
+/// If an attempt ran at least this long before its connection broke, the server is assumed to have
+/// been serving it.
 const SERVED_MIN: Duration = Duration::from_secs(5);
 
-/// Outages that one transfer outlasts: enough for all coordinators to restart one after the other.
+/// Maximum number of outages that one transfer survives. This is enough for a rolling restart of
+/// all coordinators.
 const OUTAGES_MAX: u32 = 8;
 
-/// Counts the outages of one transfer, each of which has all the patience that there is.
+/// Counts the outages during one transfer. Each outage restarts the retry timeout.
 #[derive(Debug, Default)]
 pub struct Outages(u32);
 
 impl Outages {
-    /// Whether the try that began then, and has just ended so, is the beginning of a new one.
+    /// Whether the attempt that started at `began` and failed with `status` marks the start of a
+    /// new outage.
     pub fn is_new(&mut self, began: Instant, status: &Status) -> bool {
         let is_new = self.0 < OUTAGES_MAX
             && began.elapsed() >= SERVED_MIN

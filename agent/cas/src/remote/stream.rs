@@ -1,8 +1,9 @@
-//! Blobs that are too large for a batch, by `ByteStream`.
+//! Resumable `ByteStream` transfers of blobs that are too large for a batch.
 //!
-//! A transfer that is tried again goes on where it broke off. A download does so with any coordinator. An upload does
-//! with the process that has its beginning, if that has seen the break, too: it says how much has come (`QueryWriteStatus`).
-//! Who receives hashes the whole; where the pieces do not fit, the blob is sent once more from its first byte.
+//! A retried transfer continues where it was interrupted. A download can resume from any
+//! coordinator. An upload can resume only at the process that holds the partial data, which reports
+//! its offset through `QueryWriteStatus`. The receiver verifies the digest of the whole blob. If a
+//! resumed transfer fails that check, the blob is transferred again from the start.
 
 #[cfg(test)]
 mod tests;
@@ -25,22 +26,24 @@ use crate::budget::in_turn;
 use crate::failure::BlobsError;
 use crate::store::{BlobWriter, Store, StoreError};
 
-/// Bytes of one message of a stream.
+/// Payload size of each stream message.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Downloads of one transfer whose beginning is kept. Each holds a file open.
+/// Maximum number of partial downloads that one transfer keeps. Each holds an open file.
 const KEPT_MAX: usize = 2 * CONCURRENT_REQUESTS;
 
-/// What the tries of one transfer have left unfinished. It goes with the transfer.
+/// The partial downloads and uploads left by earlier attempts of one transfer. They are dropped
+/// with the transfer.
 #[derive(Debug, Default)]
 pub(super) struct Unfinished {
     downloads: HashMap<Digest, BlobWriter>,
-    /// Their resource names.
+    /// The resource name of each upload that has been started.
     uploads: HashMap<Digest, String>,
 }
 
 impl RemoteBlobs {
-    /// The same for all tries of one transfer, into or out of one store: each goes on where the last broke off.
+    /// Returns a client whose retries resume interrupted streams. Use it for all attempts of one
+    /// transfer into or out of a single store.
     pub fn resuming(&self) -> Self {
         Self { unfinished: Some(self.unfinished()), ..self.clone() }
     }
@@ -53,12 +56,13 @@ impl RemoteBlobs {
         self.unfinished.as_ref().is_some_and(|it| it.lock().downloads.contains_key(digest))
     }
 
-    /// Brings a blob into the store. False: the server lacks it.
+    /// Downloads a blob into `store`. Returns false if the server does not have the blob.
     pub(super) async fn download(&self, store: Store, digest: Digest) -> Result<bool, BlobsError> {
         let begun = self.unfinished().lock().downloads.remove(&digest);
         if let Some(writer) = begun {
             match self.download_rest(writer, digest).await {
-                // A server finds out that its copy is bad only by sending all of it.
+                // Restart from the beginning. The server detects that its copy is corrupt only when
+                // it sends the whole blob.
                 Err(BlobsError::Corrupt(_)) => (),
                 ended => return ended,
             }
@@ -105,7 +109,8 @@ impl RemoteBlobs {
         let begun = self.unfinished().lock().uploads.get(digest).cloned();
         if let Some(name) = begun {
             match self.write_rest(name, digest, source.clone()).await {
-                // It has dropped the beginning since, or another one has answered.
+                // Restart the upload. The server has discarded the partial data, or a different
+                // server responded.
                 Err(BlobsError::Remote(status)) if status.code() == Code::InvalidArgument => (),
                 ended => return ended,
             }
@@ -144,7 +149,8 @@ impl RemoteBlobs {
                 let data = match source.chunk(offset).await {
                     Ok(data) => data,
                     Err(error) => {
-                        // The stream ends early; the server will not take the blob for whole.
+                        // End the stream without `finish_write`, so that the server does not commit
+                        // the partial blob.
                         *seen.lock() = Some(error);
                         return None;
                     }
@@ -177,9 +183,10 @@ impl RemoteBlobs {
     }
 }
 
-/// Keeps what has come when it is dropped, as all of a try are once the first of them fails.
+/// A download in progress. Dropping it saves the partial data for the next attempt, because one
+/// failed download cancels all other downloads of the same attempt.
 struct Download {
-    /// None once it has ended, well or not.
+    /// `None` after the download has completed or failed to write.
     writer: Option<BlobWriter>,
     digest: Digest,
     home: Arc<Mutex<Unfinished>>,
@@ -208,7 +215,7 @@ impl Drop for Download {
     }
 }
 
-/// Where an upload's bytes come from.
+/// The source of an upload's data.
 #[derive(Clone)]
 pub(super) enum Source {
     Memory(Bytes),

@@ -1,4 +1,5 @@
-//! What an instance name opens for who says it. The services ask, and know no other way to a blob.
+//! Authorization for the cache services. An [`Access`] policy maps a caller and an instance name to
+//! cache namespaces and scopes. The services reach blobs and results only through this module.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,14 +12,17 @@ use tonic::{Extensions, Status};
 use crate::entry::ActionEntry;
 use crate::front::Front;
 
-/// Longest instance name, bytes.
+/// Maximum length of an instance name.
 const INSTANCE_BYTES_MAX: usize = 1024;
 
-/// Knows who may do what. `sender`: the extensions of the request. Errors are for the caller to hear.
+/// The authorization policy of the cache services. In each method, `sender` is the request's
+/// extensions, and an error is returned to the client.
 #[tonic::async_trait]
 pub trait Access: fmt::Debug + Send + Sync {
-    /// Where the blobs are that are meant: one space; several where a program of an earlier version
-    /// does not say which. Then what is written goes to each, and what any has is read.
+    /// Returns the cache namespaces that a blob request applies to.
+    ///
+    /// There is normally one namespace. A request from an older client that names no namespace may
+    /// map to several. Writes then go to all of them, and reads search all of them.
     async fn spaces(
         &self,
         sender: &Extensions,
@@ -26,10 +30,11 @@ pub trait Access: fmt::Debug + Send + Sync {
         wish: Wish,
     ) -> Result<Vec<Space>, Status>;
 
-    /// Where the results are that are asked for: the first of these that has one counts.
+    /// Returns the scopes to search for an action result, in order of precedence.
     async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status>;
 
-    /// Where what this action gave is written, and in whose name.
+    /// Authorizes writing the result of `action`. Returns the scope to write to and the identity to
+    /// record.
     async fn writes(
         &self,
         sender: &Extensions,
@@ -37,54 +42,55 @@ pub trait Access: fmt::Debug + Send + Sync {
         action: &Digest,
     ) -> Result<Writing, Status>;
 
-    /// Whether an entry that is there is a hit.
+    /// Whether a stored entry may be returned as a hit.
     fn believes(&self, entry: &ActionEntry) -> bool;
 }
 
-/// What is to be done with blobs.
+/// The operation that a request performs on blobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
     Read,
-    /// To hear whether they have to be written.
+    /// Checks which blobs are missing, before an upload.
     Ask,
     Write,
 }
 
-/// Results of actions that the same runs believe.
+/// A partition of the action cache, whose results are trusted by the same set of runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope {
     pub space: Space,
     pub name: String,
 }
 
-/// The right to say what one action gave.
+/// Permission to write the result of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Writing {
     pub scope: Scope,
-    /// `ROLE/ID`.
+    /// The writer's identity, as `ROLE/ID`.
     pub writer: String,
     pub run: Option<RunId>,
-    /// Only if the action is one that is executed in the enforced sandbox, without a network.
+    /// Allows the write only if the action declares the enforced sandbox and no network access.
     pub hermetic_only: bool,
-    /// Of a cached step, whose action is an `Action`. What tools name so is never looked into.
+    /// Whether the result belongs to a cached step, whose action digest refers to an `Action`
+    /// message. The server never parses the action of a build tool's entry.
     pub is_of_step: bool,
 }
 
 impl Writing {
-    /// The right to write a tool's entry.
+    /// Creates a permit for a build tool's cache entry.
     pub const fn of_tool(scope: Scope, writer: String, run: Option<RunId>) -> Self {
         Self { scope, writer, run, hermetic_only: false, is_of_step: false }
     }
 }
 
-/// The store, behind who knows the rights.
+/// A tiered store that can be reached only through an [`Access`] check.
 #[derive(Clone, Debug)]
 pub(super) struct Guarded {
     front: Front,
     pub(super) access: Arc<dyn Access>,
 }
 
-/// The spaces that a request is about; never none.
+/// The store handles for the namespaces that a request may access. There is always at least one.
 #[derive(Debug)]
 pub(super) struct Opened {
     pub(super) first: Front,
@@ -110,7 +116,8 @@ impl Guarded {
         Ok(Opened { first, others: fronts.collect() })
     }
 
-    /// What the action gave, and where its blobs are.
+    /// Looks up an action's result in the caller's readable scopes. Also returns the store handle
+    /// that has the result's blobs.
     pub(super) async fn result(
         &self,
         sender: &Extensions,
@@ -123,7 +130,7 @@ impl Guarded {
             let entry = front.action(&scope.name, function, action).await?;
             Ok::<_, Status>(entry.filter(|it| self.access.believes(it)).map(|it| (front, it)))
         };
-        // All at once: most that is asked for is in none, or in the last.
+        // Query all scopes concurrently, because most lookups miss or hit only in the last scope.
         let scopes = self.access.reads(sender, checked(instance)?).await?;
         let mut looks: FuturesOrdered<_> = scopes.into_iter().map(look).collect();
         while let Some(found) = looks.try_next().await? {
@@ -144,7 +151,7 @@ impl Opened {
         [&self.first].into_iter().chain(&self.others)
     }
 
-    /// The one to read this blob from.
+    /// Selects the namespace from which to read a blob.
     pub(super) async fn holder(
         &self,
         function: DigestFunction,
@@ -158,7 +165,8 @@ impl Opened {
         Ok(&self.first)
     }
 
-    /// Whether the blob is durable in all of them, once those that lack it have the first one's.
+    /// Copies a blob from the first namespace to the others and publishes it. Returns whether the
+    /// blob is durable.
     pub(super) async fn hold(
         &self,
         function: DigestFunction,

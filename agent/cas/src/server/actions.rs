@@ -19,10 +19,10 @@ use crate::lists;
 use crate::store::{Store, StoreError};
 use crate::tree::wire_digest;
 
-/// Largest `Action` that is looked into, bytes.
+/// Maximum size of an `Action` message that the server parses.
 const ACTION_BYTES_MAX: u64 = 4 << 20;
 
-/// Results of actions, each in the scope that its instance name says.
+/// Serves action results from the scopes that each request's instance name maps to.
 #[derive(Clone, Debug)]
 pub struct ActionCacheService {
     pub(super) guarded: Guarded,
@@ -143,7 +143,8 @@ async fn platform_of(
     Ok(action.and_then(|action| action.platform).unwrap_or_default())
 }
 
-/// What the client wants in the answer itself. Its paths are sorted, here and below.
+/// Returns the digests of the outputs that the client requested inline.
+/// `request.inline_output_files` must be sorted.
 fn inlined(request: &reapi::GetActionResultRequest, result: &reapi::ActionResult) -> Vec<Digest> {
     let stdout = result.stdout_digest.as_ref().filter(|_| request.inline_stdout);
     let stderr = result.stderr_digest.as_ref().filter(|_| request.inline_stderr);
@@ -154,7 +155,8 @@ fn inlined(request: &reapi::GetActionResultRequest, result: &reapi::ActionResult
     digests.filter(|digest| digest.size <= BATCH_BYTES_MAX as u64).collect()
 }
 
-/// Puts contents into the answer that the client asked for, as far as they fit.
+/// Copies the requested outputs into `result`, up to the batch size limit.
+/// `request.inline_output_files` must be sorted.
 fn inline(
     store: &Store,
     function: DigestFunction,

@@ -1,7 +1,8 @@
-//! The Remote Asset API, as far as it is an index: what was pushed under a URI is found again. Nothing is downloaded.
+//! The Remote Asset API, implemented only as an index: a fetch returns an asset that was pushed
+//! under the same URI and qualifiers. The server never downloads anything.
 //!
-//! An asset is the result of an action that nobody can execute, so it is kept, believed and collected like any other.
-//! Qualifiers have to be the same ones.
+//! Each asset is stored as the result of a synthetic action. Assets therefore follow the same
+//! storage, trust and garbage collection rules as other results.
 
 use bazel_remote_apis::build::bazel::remote::asset::v1 as asset;
 use bazel_remote_apis::google::protobuf::Timestamp;
@@ -15,17 +16,18 @@ use super::required;
 use crate::entry::ActionEntry;
 use crate::hash::digest_of;
 
-/// Most URIs of a request.
+/// Maximum number of URIs in one request.
 const URIS_MAX: usize = 16;
 
-/// The path of the asset itself among the outputs; the others are what it refers to.
+/// The output path of the asset itself in the stored result. The other outputs are the blobs and
+/// directories that the asset references.
 const ITSELF: &str = "asset";
 
-/// The services `Fetch` and `Push`.
+/// The Remote Asset API's `Fetch` and `Push` services.
 #[derive(Clone, Debug)]
 pub struct AssetService(pub(super) Guarded);
 
-/// What a request says of which asset it means.
+/// The fields of a request that identify an asset.
 struct Named {
     instance: String,
     uris: Vec<String>,
@@ -34,7 +36,7 @@ struct Named {
     is_directory: bool,
 }
 
-/// The fields that all four requests have.
+/// Builds an [`AssetKey`] from any of the four request types.
 macro_rules! named {
     ($request:ident, $is_directory:expr) => {
         Named {
@@ -48,7 +50,7 @@ macro_rules! named {
 }
 
 impl Named {
-    /// For each URI the action that stands for it.
+    /// Computes the synthetic action digest for each URI.
     fn actions(&self) -> Result<(DigestFunction, Vec<Digest>), Status> {
         // BuildStream 2.8.1 probes the service with a request that has no URIs. On any error other
         // than INVALID_ARGUMENT, it builds without the server.
@@ -72,7 +74,8 @@ impl Named {
 }
 
 impl AssetService {
-    /// How it went, and of the first asset that is known the URI and the digest.
+    /// Looks up the URIs in order. Returns the response status, and the URI and digest of the first
+    /// match.
     async fn find(
         &self,
         sender: &Extensions,

@@ -1,4 +1,4 @@
-//! What this server can do.
+//! Reports the REAPI versions, digest functions and limits that this server supports.
 
 use bazel_remote_apis::build::bazel::semver::SemVer;
 use steading_model::limits::BATCH_BYTES_MAX;

@@ -19,16 +19,17 @@ use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeReader};
 
-/// Folders of one page of a tree, unless the client asks for fewer.
+/// Maximum number of directories in one `GetTree` page. The client may request fewer.
 const TREE_PAGE_FOLDERS: usize = 1_000;
 
-/// Bytes of one page of a tree, unless one folder alone is larger.
+/// Maximum size of one `GetTree` page, unless a single directory is larger.
 const TREE_PAGE_BYTES: usize = 2 << 20;
 
-/// What a batch may exceed the advertised bound by, bytes: clients reckon differently.
+/// Tolerance above the advertised batch size limit, because clients compute a batch's size in
+/// different ways.
 const BATCH_SLACK_BYTES: u64 = 1 << 20;
 
-/// Blobs in batches.
+/// Serves batch reads and writes, existence checks and tree listings.
 #[derive(Clone, Debug)]
 pub struct CasService {
     pub(super) guarded: Guarded,
@@ -88,7 +89,8 @@ impl ContentAddressableStorage for CasService {
         let at_once = digests.iter().zip(opened.first.store().first_at_once(function, &digests));
         let mut responses = Vec::from_iter(at_once.map(|(it, bytes)| answer(it, Ok(Some(bytes)))));
         responses.extend(read(&stores, function, digests[responses.len()..].to_vec()).await);
-        // Only now is it known which copies were damaged.
+        // Fetch from the backing tier after the local read, because only reading reveals which
+        // local copies are corrupt.
         let (lacked, places): (Vec<_>, Vec<_>) = (digests.into_iter().zip(&mut responses))
             .filter(|(_, it)| it.status.as_ref().is_some_and(|it| it.code == Code::NotFound as i32))
             .unzip();
@@ -175,7 +177,8 @@ fn digests_of(field: &'static str, digests: &[reapi::Digest]) -> Result<Vec<Dige
     digests.iter().map(|digest| Ok(blob_digest(field, digest)?)).collect()
 }
 
-/// What to answer, and the blobs that are what they say.
+/// Verifies each uploaded blob against its digest. Returns a response for every blob, and the valid
+/// blobs.
 fn check_blobs(
     function: DigestFunction,
     requests: Vec<reapi::batch_update_blobs_request::Request>,
@@ -254,8 +257,8 @@ fn rpc_status(status: &Status) -> google_rpc::Status {
     google_rpc::Status { code, message: status.message().to_owned(), details: Vec::new() }
 }
 
-/// The folders of a tree, the root first, each once, level by level. Those that are not
-/// here are left out, as the API has it; only the root has to be.
+/// Lists a tree's distinct directories in breadth-first order, starting with the root. The root
+/// must exist. Other missing directories are omitted, as REAPI specifies.
 fn tree_folders(
     store: &Store,
     function: DigestFunction,
@@ -286,7 +289,7 @@ fn tree_folders(
     Ok(folders)
 }
 
-/// A page token is the number of folders before the page.
+/// Parses a page token, which is the number of directories before the page.
 fn page_token(token: &str) -> Result<usize, Status> {
     if token.is_empty() {
         return Ok(0);
@@ -307,7 +310,7 @@ fn pages(
         let size = folder.encoded_len();
         let full = open.directories.len() >= page || bytes + size > TREE_PAGE_BYTES;
         if full && !open.directories.is_empty() {
-            // Where to go on if the stream breaks after this page.
+            // The client can resume from this token if the stream breaks after this page.
             open.next_page_token = sent.to_string();
             pages.push(std::mem::take(&mut open));
             bytes = 0;

@@ -1,4 +1,5 @@
-//! Has the lists of a request counted before a service decodes it.
+//! Middleware that limits the entries in a request's repeated fields and charges them to the memory
+//! budget, before the service decodes the request.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -17,7 +18,8 @@ use crate::budget::room_for;
 use crate::lists::{self, Shape};
 use crate::pieces::{MESSAGE_BYTES_MAX, PREFIX_BYTES, Pieces};
 
-/// A service that is always ready and takes no compressed messages itself.
+/// Wraps a gRPC service with the limit on repeated fields. The inner service must always be ready,
+/// and must not accept compressed messages itself.
 #[derive(Clone, Debug)]
 pub struct Counted<S>(pub(super) S);
 
@@ -65,7 +67,8 @@ async fn counted(request: Request<Body>, shape: Shape) -> Result<Request<Body>, 
             return Err(Status::invalid_argument("the request has more than one message"));
         }
     }
-    // The service says what is wrong with half a message, or a compressed one.
+    // Pass on an incomplete or compressed message unchecked. The inner service rejects it with a
+    // suitable error.
     if let Some(mut message) = whole.clone().filter(|it| it.first() == Some([0])) {
         message.advance(PREFIX_BYTES);
         let bytes = lists::weigh(message, shape, MESSAGE_BYTES_MAX)

@@ -1,7 +1,8 @@
-//! Answers of `BatchReadBlobs` that are sent from the buffers which their blobs were read into.
+//! Sends `BatchReadBlobs` responses directly from the buffers that the blobs were read into.
 //!
-//! The bytes on the wire are those that tonic would send. It copies a message into one buffer first, which grows by
-//! doubling: for a large tree that is every byte twice more, in pages that are new each time.
+//! The bytes on the wire are identical to tonic's. tonic would first encode the message into one
+//! buffer that grows by doubling. For a large tree, that copies every byte twice more, into newly
+//! allocated pages.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -28,11 +29,11 @@ use super::cas::CasService;
 use crate::pieces::{MESSAGE_BYTES_MAX, OWN_FRAME_BYTES_MIN};
 use crate::remote::BATCH_READ_PATH;
 
-/// Numbers of fields: `BatchReadBlobsResponse.responses`, and `data` of one of these.
+/// Protobuf field numbers of `BatchReadBlobsResponse.responses` and of `data` within each response.
 const RESPONSES: u32 = 1;
 const DATA: u32 = 2;
 
-/// REAPI's `ContentAddressableStorage`, ready to be added to a router.
+/// REAPI's `ContentAddressableStorage` server, with a zero-copy path for `BatchReadBlobs`.
 #[derive(Clone, Debug)]
 pub struct CasServer {
     service: CasService,
@@ -94,7 +95,8 @@ async fn answer(service: &CasService, request: Request<Body>) -> Result<Response
     Ok(answer)
 }
 
-/// The message behind gRPC's five bytes that say that it is not compressed, and how long.
+/// Encodes a response, including the five-byte gRPC prefix, as a list of buffers. Large blobs are
+/// not copied.
 fn pieces(message: BatchReadBlobsResponse) -> Result<Vec<Bytes>, Status> {
     let length = message.encoded_len();
     if length > MESSAGE_BYTES_MAX {

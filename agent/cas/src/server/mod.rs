@@ -1,8 +1,9 @@
-//! The server's end of the cache services of the Remote Execution API: CAS,
-//! ByteStream, ActionCache and Capabilities over one store.
+//! The server side of the Remote Execution API's cache services: CAS, ByteStream, ActionCache and
+//! Capabilities, all backed by one store.
 //!
-//! The instance name says whose blobs and results are meant, and [`Access`] what it opens for the
-//! caller. Within a space a digest is enough.
+//! A request's instance name selects a cache namespace, and an [`Access`] implementation decides
+//! what the caller may do there. Within a namespace, knowing a blob's digest is enough to read the
+//! blob.
 
 mod access;
 mod actions;
@@ -48,7 +49,7 @@ pub use counted::Counted;
 pub use framed::CasServer;
 pub use stream::ByteStreamService;
 
-/// The services, ready to be added to a router.
+/// The cache's gRPC services, ready to be added to a router.
 #[derive(Clone, Debug)]
 pub struct Services {
     pub cas: Counted<CasServer>,
@@ -60,7 +61,7 @@ pub struct Services {
     pub push: Counted<PushServer<AssetService>>,
 }
 
-/// The cache services over this store, with the origin behind it.
+/// Creates the cache services for a tiered store, with `access` as the authorization policy.
 pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
     let front = Guarded::new(front, access);
     let cas = CasServer::new(CasService { guarded: front.clone() });
@@ -94,7 +95,8 @@ fn not_found(digest: &Digest) -> Status {
     Status::not_found(format!("blob `{digest}` not found"))
 }
 
-/// When it was said last that the disk is full, seconds since the epoch, and for how long that does.
+/// When a full disk was last logged, in seconds since the Unix epoch, and the minimum interval
+/// between such log messages.
 static FULL_TOLD_S: AtomicU64 = AtomicU64::new(0);
 const FULL_PAUSE_S: u64 = 60;
 
@@ -105,7 +107,8 @@ impl From<StoreError> for Status {
                 Self::invalid_argument(error.to_string())
             }
             StoreError::Io(FileError { source, .. }) => {
-                // Of a full disk each try would say the same, into a log on it.
+                // Rate-limit errors about a full disk. Every retry would repeat the error, and the
+                // log may be on the same disk.
                 let now_s = since_epoch().as_secs();
                 if !is_full(source) || now_s >= FULL_TOLD_S.load(Relaxed) + FULL_PAUSE_S {
                     tracing::error!(%error, cause = %source, "blob store operation failed");
@@ -117,7 +120,7 @@ impl From<StoreError> for Status {
                     true => out_of_order(Self::resource_exhausted(
                         "the server's disk is full; free up disk space on the server",
                     )),
-                    // So that who knows other servers asks those.
+                    // Use `UNAVAILABLE`, so that a client with several servers tries another one.
                     false => out_of_order(Self::unavailable(
                         "the server's blob store failed; see the server's log",
                     )),
@@ -133,7 +136,7 @@ fn out_of_order(mut status: Status) -> Status {
     status
 }
 
-/// What the system said, where an error comes from there.
+/// Returns the I/O error in an error's source chain, if there is one.
 fn of_the_system<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a std::io::Error> {
     causes(error).skip(1).find_map(|error| error.downcast_ref())
 }

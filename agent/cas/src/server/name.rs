@@ -1,26 +1,26 @@
-//! ByteStream resource names, as the Remote Execution API spells them.
+//! Parses ByteStream resource names in the format of the Remote Execution API.
 
 use steading_model::{Digest, DigestFunction};
 use tonic::Status;
 
-/// What a resource name says.
+/// A parsed resource name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Resource {
     pub(super) instance: String,
     pub(super) function: DigestFunction,
-    /// Of the blob itself, not of its compressed form.
+    /// The digest of the uncompressed blob.
     pub(super) digest: Digest,
-    /// The stream carries zstd.
+    /// Whether the stream is compressed with zstd.
     pub(super) zstd: bool,
 }
 
 impl Resource {
-    /// Reads `{instance/}blobs/{function/}HASH/SIZE` and
+    /// Parses `{instance/}blobs/{function/}HASH/SIZE` or
     /// `{instance/}compressed-blobs/zstd/{function/}HASH/SIZE`.
     ///
     /// # Errors
     ///
-    /// INVALID_ARGUMENT for anything else.
+    /// `INVALID_ARGUMENT` for any other name.
     pub(super) fn parse_read(name: &str) -> Result<Self, Status> {
         let wrong = || bad(name, "{instance}/blobs/{function}/{hash}/{size}");
         let parts: Vec<&str> = name.split('/').collect();
@@ -28,12 +28,12 @@ impl Resource {
         if rest.is_empty() { Ok(resource) } else { Err(wrong()) }
     }
 
-    /// Reads `{instance/}uploads/UUID/blobs/{function/}HASH/SIZE{/anything}` and its
-    /// compressed form.
+    /// Parses `{instance/}uploads/UUID/blobs/{function/}HASH/SIZE{/anything}` or its compressed
+    /// form.
     ///
     /// # Errors
     ///
-    /// INVALID_ARGUMENT for anything else.
+    /// `INVALID_ARGUMENT` for any other name.
     pub(super) fn parse_write(name: &str) -> Result<Self, Status> {
         let wrong = || bad(name, "{instance}/uploads/{uuid}/blobs/{function}/{hash}/{size}");
         let parts: Vec<&str> = name.split('/').collect();
@@ -46,8 +46,8 @@ fn bad(name: &str, want: &str) -> Status {
     Status::invalid_argument(format!("invalid resource name `{name}`: expected `{want}`"))
 }
 
-/// Finds the last place where a blob's name can start: what is before it is the
-/// instance, whose parts may be called as they like as long as they are not reserved.
+/// Splits a name at the last position where a blob reference starts. The preceding segments form
+/// the instance name, and must be neither empty nor reserved.
 fn split<'a>(parts: &'a [&'a str], upload: bool) -> Option<(Resource, &'a [&'a str])> {
     for at in (0..parts.len()).rev() {
         let Some((mut blob, rest)) = blob_at(&parts[at..]) else { continue };
@@ -67,7 +67,7 @@ fn split<'a>(parts: &'a [&'a str], upload: bool) -> Option<(Resource, &'a [&'a s
     None
 }
 
-/// What no part of an instance name may be called.
+/// Path segments that are not allowed in an instance name.
 const RESERVED: [&str; 7] = [
     "blobs",
     "uploads",
@@ -78,7 +78,8 @@ const RESERVED: [&str; 7] = [
     "compressed-blobs",
 ];
 
-/// The blob that `parts` begin with, without instance, and the parts behind it.
+/// Parses a blob reference at the start of `parts`. Returns the resource, with an empty instance
+/// name, and the remaining segments.
 fn blob_at<'a>(parts: &'a [&'a str]) -> Option<(Resource, &'a [&'a str])> {
     let (zstd, parts) = match parts {
         ["blobs", rest @ ..] => (false, rest),
@@ -87,12 +88,12 @@ fn blob_at<'a>(parts: &'a [&'a str]) -> Option<(Resource, &'a [&'a str])> {
     };
     let (function, parts) = match parts {
         ["blake3", rest @ ..] => (DigestFunction::Blake3, rest),
-        // Not canonical for SHA-256, but there are clients that write it.
+        // The canonical form omits the function name for SHA-256, but some clients include it.
         ["sha256", rest @ ..] => (DigestFunction::Sha256, rest),
         _ => (DigestFunction::Sha256, parts),
     };
     let [hash, size, rest @ ..] = parts else { return None };
-    // As `digest` would have it: no sign, no leading zeros.
+    // Reuse the digest parser, which rejects a size with a sign or leading zeros.
     let digest: Digest = format!("{hash}/{size}").parse().ok()?;
     Some((Resource { instance: String::new(), function, digest, zstd }, rest))
 }

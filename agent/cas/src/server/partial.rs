@@ -1,4 +1,4 @@
-//! Uploads that broke off, kept for a client that comes back.
+//! Keeps interrupted uploads for a limited time, so that clients can resume them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use tokio::task::JoinSet;
 
 use crate::store::BlobWriter;
 
-/// How long an upload that broke off can be resumed.
+/// How long an interrupted upload can be resumed.
 pub(super) const PARTIAL_UPLOAD_TIME: Duration = Duration::from_secs(600);
 
-/// Most uploads that are kept. Each holds a file open.
+/// Maximum number of interrupted uploads that are kept. Each holds an open file.
 const UPLOADS_MAX: usize = 64;
 
-/// Uploads by resource name, the oldest first. Clones share them.
+/// Interrupted uploads by resource name, oldest first. Clones share the same list.
 #[derive(Clone, Debug)]
 pub(super) struct PartialUploads {
     kept: Arc<Mutex<VecDeque<Partial>>>,
@@ -27,7 +27,7 @@ pub(super) struct PartialUploads {
 struct Partial {
     name: String,
     writer: BlobWriter,
-    /// Removes it when its time is over; ends with it.
+    /// A task that removes this upload when it expires. Dropping the upload cancels the task.
     _timer: JoinSet<()>,
 }
 
@@ -36,7 +36,8 @@ impl PartialUploads {
         Self { kept: Arc::default(), time }
     }
 
-    /// Keeps one, and of the others as many as hold `bytes_max` with it.
+    /// Saves an interrupted upload, and drops the oldest uploads until the total size is at most
+    /// `bytes_max`.
     pub(super) fn keep(&self, name: String, writer: BlobWriter, bytes_max: u64) {
         let mut timer = JoinSet::new();
         let (all, own, time) = (Arc::downgrade(&self.kept), name.clone(), self.time);
@@ -44,7 +45,7 @@ impl PartialUploads {
             tokio::time::sleep(time).await;
             let Some(kept) = all.upgrade() else { return };
             let over = Self { kept, time }.remove(&own);
-            // To remove a large file takes a while.
+            // Drop the upload on a blocking thread, because deleting a large file is slow.
             off_thread(move || drop(over)).await;
         });
         let mut kept = self.kept.lock();
@@ -61,7 +62,7 @@ impl PartialUploads {
         self.remove(name).map(|partial| partial.writer)
     }
 
-    /// Bytes that came of one.
+    /// Returns the number of bytes received for the upload `name`.
     pub(super) fn written(&self, name: &str) -> Option<u64> {
         let kept = self.kept.lock();
         kept.iter().find(|partial| partial.name == name).map(|partial| partial.writer.written())

@@ -1,4 +1,4 @@
-//! The `ByteStream` service: blobs of any size, in pieces.
+//! The `ByteStream` service, which reads and writes blobs of any size in chunks.
 
 use std::io::{self, Write as _};
 use std::sync::{Arc, Weak};
@@ -26,10 +26,10 @@ use crate::hash::Hasher;
 use crate::origin::Origin;
 use crate::store::{BlobWriter, Store, StoreError};
 
-/// Bytes of one message of a read.
+/// Payload size of each read response.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// How hard zstd tries: streams are bound by the network or the disk, not by it.
+/// The zstd compression level. A low level keeps compression from becoming the bottleneck.
 const ZSTD_LEVEL: i32 = 1;
 
 /// Size limit of an upload that bypasses the local store, in bytes. The largest log of a step fits,
@@ -39,15 +39,17 @@ const BYPASS_BYTES_MAX: u64 = 2 * steading_model::limits::STEP_LOG_BYTES_MAX;
 /// Limit on concurrent uploads that bypass the local store. Each buffers up to 40 MiB.
 const BYPASSES_MAX: usize = 4;
 
-/// Where an upload lies while its call waits for the next message.
+/// Holds an upload while its call waits for the next message, so that a new call can take the
+/// upload over.
 struct Shelf {
     upload: Mutex<Option<Upload>>,
     key: String,
     service: ByteStreamService,
 }
 
-/// Keeps what came for a client that comes back: a call whose connection is reset is dropped wherever it waits.
-/// A compressed stream starts again: its offsets count other bytes than the blob's.
+/// Saves the received data so that the client can resume. This happens on drop, because a
+/// connection reset drops the call at any await point. A compressed upload must restart, because
+/// its offsets count compressed bytes.
 impl Drop for Shelf {
     fn drop(&mut self) {
         if let Some(Upload { sink: Sink::Plain(writer), .. }) = self.upload.get_mut().take()
@@ -59,15 +61,16 @@ impl Drop for Shelf {
     }
 }
 
-/// By [`upload_key`]; one for each call at most.
+/// The slots of the running calls, keyed by [`upload_key`]. Each call has at most one slot.
 type Shelves = Vec<(String, Weak<Shelf>)>;
 
-/// Blobs in streams.
+/// Serves streamed blob reads and resumable writes.
 #[derive(Clone, Debug)]
 pub struct ByteStreamService {
     guarded: Guarded,
     partial: PartialUploads,
-    /// A client may know that its connection broke, and be back, long before that is seen here.
+    /// Lets a resumed call take over a running call's upload. A client may reconnect long before
+    /// the server notices the broken connection.
     shelves: Arc<Mutex<Shelves>>,
     bypasses: Arc<Semaphore>,
 }
@@ -90,7 +93,7 @@ impl ByteStreamService {
         shelf
     }
 
-    /// That of the latest call for this upload, if another one could go on from it.
+    /// Returns the slot of the most recent call for this upload, if the upload is resumable.
     fn shelf(&self, key: &str, resource: &Resource) -> Option<Arc<Shelf>> {
         let all = self.shelves.lock();
         all.iter().rfind(|(known, _)| known == key && !resource.zstd)?.1.upgrade()
@@ -102,7 +105,7 @@ impl ByteStreamService {
     }
 }
 
-/// Names an upload among those of all spaces.
+/// Builds a key for an upload that is unique across cache namespaces.
 fn upload_key(opened: &Opened, name: &str) -> String {
     format!("{} {name}", opened.first.space())
 }
@@ -122,9 +125,9 @@ impl ByteStream for ByteStreamService {
         let span = Span::of(&request, &resource)?;
         let (digest, function) = (resource.digest, resource.function);
         let front = opened.holder(function, digest).await?;
-        // One chunk is read while another is sent.
+        // Reserve two chunks, because one chunk is read while another is being sent.
         room_for(&sender, digest.size.min(2 * CHUNK_BYTES as u64)).await?;
-        // Bazel reads each of its small blobs so.
+        // Fast path for small blobs. Bazel reads every small blob through ByteStream.
         if digest.size <= CHUNK_BYTES as u64 && !resource.zstd {
             let read = |store: Store| async move { store.read(function, digest).await };
             let bytes = front.take(function, digest, read).await?;
@@ -172,7 +175,7 @@ impl ByteStream for ByteStreamService {
         let resource = Resource::parse_write(&name)?;
         let opened = self.guarded.blobs(&sender, &resource.instance, Wish::Write).await?;
         if opened.hold(resource.function, resource.digest).await? {
-            // Somebody else was faster: there is no need to go on.
+            // The blob already exists, so end the upload early.
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(WriteResponse { committed_size }));
         }
@@ -244,8 +247,8 @@ impl ByteStream for ByteStreamService {
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: true }));
         }
-        // Nothing is known of an upload that never started, or whose rest was dropped:
-        // it starts at the beginning.
+        // An unknown or discarded upload reports zero bytes, so the client starts from the
+        // beginning.
         let key = upload_key(&opened, &name);
         let waiting =
             self.shelf(&key, &resource).and_then(|it| Some(it.upload.lock().as_ref()?.received));
@@ -291,7 +294,8 @@ impl ByteStreamService {
         offset: i64,
     ) -> Result<Upload, Status> {
         let (function, digest) = (resource.function, resource.digest);
-        // Who begins anew takes nothing from another one: some clients have one name for all of theirs.
+        // An upload that starts at offset zero never takes over another call, because some clients
+        // use the same resource name for all of their uploads.
         if offset > 0
             && let Some(shelf) = self.shelf(name, resource)
             && let Some(upload) = shelf.upload.lock().take_if(|it| it.received == offset as u64)
@@ -331,7 +335,7 @@ fn broken(error: io::Error) -> Status {
     Status::internal("the server cannot set up zstd; see the server's log")
 }
 
-/// Which bytes of a blob a read wants.
+/// The byte range of a read request.
 struct Span {
     from: u64,
     until: u64,
@@ -364,13 +368,13 @@ struct Reading {
     digest: Digest,
     offset: u64,
     until: u64,
-    /// Of a read from end to end: what was sent is checked.
+    /// Present if the whole blob is being read, to verify the data that is sent.
     hasher: Option<Hasher>,
     zstd: Option<zstd::stream::write::Encoder<'static, Vec<u8>>>,
 }
 
 impl Reading {
-    /// The next message, and what is left to send.
+    /// Reads the next chunk. Returns the chunk, and the remaining read unless it is complete.
     fn step(mut self) -> Result<(Vec<u8>, Option<Self>), Status> {
         let failed = |error: io::Error| {
             tracing::error!(%error, "cannot read a blob");
@@ -411,7 +415,7 @@ impl Reading {
 }
 
 struct Upload {
-    /// Bytes of the stream, compressed if it is.
+    /// Number of stream bytes received. For a zstd upload, these are compressed bytes.
     received: u64,
     sink: Sink,
 }

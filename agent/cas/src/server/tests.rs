@@ -1,3 +1,5 @@
+//! Tests the REAPI cache services and their clients over an in-memory gRPC connection.
+
 mod bucket;
 mod counted;
 mod resumed;
@@ -48,7 +50,7 @@ async fn a_batch_says_of_each_blob_how_it_went() {
         data: data.to_vec(),
         compressor: 0,
     };
-    // A client that names no function means SHA-256.
+    // A request without a digest function defaults to SHA-256.
     let (good, bad) = (digest_of(Sha256, b"good"), digest_of(Sha256, b"other"));
     let batch = reapi::BatchUpdateBlobsRequest {
         requests: vec![request(good, b"good"), request(bad, b"bad")],
@@ -128,14 +130,14 @@ async fn zstd_travels_both_ways() {
     let packed = zstd::encode_all(&content[..], 3).unwrap();
     let name = format!("uploads/u/compressed-blobs/zstd/blake3/{digest}");
     assert_eq!(farm.write(&name, &packed, 0).await.unwrap(), packed.len() as i64);
-    // There already: minus one says that whatever was sent is fine.
+    // For a compressed upload of an existing blob, the committed size is -1.
     assert_eq!(farm.write(&name, &packed, 0).await.unwrap(), -1);
 
     let name = format!("compressed-blobs/zstd/blake3/{digest}");
     let got = farm.read(&name, 0, 0).await.unwrap();
     assert!(got.len() < content.len() / 10);
     assert!(zstd::decode_all(&got[..]).unwrap() == content);
-    // The offset counts the blob's bytes.
+    // The offset counts uncompressed bytes.
     let got = farm.read(&name, 12, 0).await.unwrap();
     assert!(zstd::decode_all(&got[..]).unwrap() == content[12..]);
     assert_eq!(farm.read(&name, 0, 5).await.unwrap_err().code(), Code::InvalidArgument);
@@ -167,7 +169,7 @@ async fn an_upload_that_broke_off_goes_on_where_it_was() {
     assert_eq!(farm.write_part(&name, rest, 1_000_000, true).await.unwrap(), 2_500_000);
     assert_eq!(farm.status(&name).await, (2_500_000, true));
     assert!(farm.store.get(Blake3, &digest).unwrap().unwrap() == content);
-    // There already: an upload ends at once.
+    // An upload of an existing blob ends immediately.
     assert_eq!(farm.write_part(&name, b"what", 0, false).await.unwrap(), 2_500_000);
 }
 
@@ -181,7 +183,7 @@ async fn an_upload_of_other_bytes_leaves_nothing() {
     }
     assert_eq!(farm.status(&name).await, (0, false));
     assert_eq!(farm.write(&name, b"right", 0).await.unwrap(), 5);
-    // Nobody fills the disk with what the store would never keep.
+    // A blob larger than the store is rejected before any data is written.
     let huge = Digest { size: STORE_BYTES + 1, ..digest };
     let name = format!("uploads/u/blobs/{huge}");
     let refused = farm.write_part(&name, b"begin", 0, false).await.unwrap_err();
@@ -199,7 +201,7 @@ async fn a_corrupt_blob_is_found_out_by_a_stream() {
     let path = farm.store.dir().join(file);
     std::fs::remove_file(&path).unwrap();
     std::fs::write(&path, vec![2; 2_000_000]).unwrap();
-    // Rot leaves the date as it was.
+    // Restore the modification time, because bit rot does not change it.
     let date = std::time::Duration::from_secs(crate::store::FIXED_TIME_S as u64);
     std::fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH + date).unwrap();
     let name = format!("blobs/blake3/{digest}");
@@ -260,7 +262,7 @@ async fn results_of_actions_are_kept_by_scope() {
     assert_eq!(actions.get_action_result("a/b", &action).await.unwrap().unwrap().result, result);
     assert_eq!(actions.get_action_result("a", &action).await.unwrap(), None);
 
-    // Of many at once, a large one is left out.
+    // A batch lookup omits large results.
     let large = reapi::ActionResult { stdout_raw: vec![0; 16 << 10], ..<_>::default() };
     actions.update_action_result("a/b", &output, large).await.unwrap();
     let found = actions.find_results("a/b", vec![output, action]).await.unwrap();
@@ -343,7 +345,7 @@ async fn a_server_that_is_gone_is_an_error_that_may_pass() {
     assert!(error.is_transient(), "{error}");
 }
 
-/// Of the farm's store.
+/// Size limit of the farm's store.
 const STORE_BYTES: u64 = 1 << 30;
 
 struct Farm {
@@ -388,7 +390,7 @@ impl Farm {
 
     async fn before(origin: Option<crate::Origin>) -> Self {
         let dir = TempDir::new().unwrap();
-        // Bounded later, as a coordinator's own store is where it is the origin.
+        // Set the size limit after opening, as a coordinator without an object store does.
         let options = StoreOptions { bytes_max: u64::MAX, durable: false };
         let store = Store::open(dir.path(), options).unwrap();
         store.bound(STORE_BYTES, Box::new(|| Some(Vec::new())));
@@ -404,7 +406,7 @@ impl Farm {
                 .add_service(services.results)
                 .add_service(services.capabilities);
             let incoming = tokio_stream::iter([Ok::<_, std::io::Error>(there)]);
-            // Ends with the runtime: one connection, and then no other.
+            // Keep the server running after its only connection. It stops with the runtime.
             let incoming = tokio_stream::StreamExt::chain(incoming, tokio_stream::pending());
             router.serve_with_incoming(incoming).await.unwrap();
         });
@@ -476,7 +478,7 @@ impl Farm {
         (answer.committed_size, answer.complete)
     }
 
-    /// A root with so many folders, no two alike.
+    /// Stores a tree with `folders` distinct subdirectories and returns its root digest.
     fn some_tree(&self, folders: usize) -> Digest {
         let mut root = Folder::default();
         for n in 0..folders {

@@ -15,7 +15,7 @@ pub fn quoted(value: &str) -> String {
     format!("\"{value}\"")
 }
 
-/// Writes a file, replacing whatever has its name.
+/// Writes a file, replacing any existing entry with the same name.
 pub(super) fn put(
     folder: &Dir,
     name: &str,
@@ -36,7 +36,7 @@ pub(super) fn put_with_mode(
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW;
     let mode = Mode::from_bits_truncate(mode);
     let mut file = File::from(openat(folder.fd(), name, flags | OFlag::O_CLOEXEC, mode)?);
-    // Whatever the umask is.
+    // Set the mode explicitly, so that the umask has no effect.
     nix::sys::stat::fchmod(&file, mode)?;
     sys::give(&file, owner)?;
     file.write_all(bytes)

@@ -1,4 +1,4 @@
-//! A source in a git repository, as git itself tells it.
+//! Lists the source files and the state of a Git repository by running `git`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -9,24 +9,25 @@ use super::program::{Git, NO_GIT};
 use super::{Listed, Listing, STATE_FOLDER, SourceError, State, is_below};
 use crate::name::{os, text_of};
 
-/// Deepest nesting of submodules.
+/// Maximum nesting depth of submodules.
 const SUBMODULE_DEPTH_MAX: usize = 16;
 
-/// Modes in git's index.
+/// File modes used in Git's index.
 const MODE_EXECUTABLE: &str = "100755";
 const MODE_SUBMODULE: &str = "160000";
 
-/// Where git keeps a repository, found without starting it.
+/// The locations of a repository's Git directories, found without running Git.
 #[derive(Debug)]
 pub struct GitDirs {
-    /// Has `HEAD`.
+    /// The worktree's own Git directory, which contains `HEAD`.
     pub own: PathBuf,
-    /// Has what all worktrees share: `config`, `objects`, `shallow`.
+    /// The directory that all worktrees share, which contains `config`, `objects` and `shallow`.
     pub common: PathBuf,
 }
 
 impl GitDirs {
-    /// `top` holds a `.git`, which in a linked worktree or a submodule is a file that leads on.
+    /// Resolves the Git directories of the worktree at `top`. In a linked worktree or a submodule,
+    /// `.git` is a file that points to the real directory.
     pub fn of(top: &Path) -> Self {
         let led = |from: &Path, file: &str, prefix: &[u8]| {
             let text = std::fs::read(from.join(file)).ok()?;
@@ -37,18 +38,19 @@ impl GitDirs {
     }
 }
 
-/// Lists the folder's part of its repository; none if it is in none. `refs` are patterns of
-/// those that the caller wants to know.
+/// Lists the files of the repository that lie under `dir`. Returns `None` if `dir` is not in a
+/// repository. `refs` holds the patterns of the refs to collect.
 pub(super) fn list(dir: &Path, refs: &[String]) -> Result<Option<(Listing, State)>, SourceError> {
     let Some(top) = top_of(dir) else { return Ok(None) };
     let mut listing = Listing::new();
     let mut state = match list_into(dir, &top, "", &mut listing, refs, 0) {
         Ok(state) => state,
-        // Without git a folder is a folder, unless only git knows what is in it.
+        // If Git is not installed, fall back to listing a plain directory.
         Err(SourceError::Git { message, .. }) if message == NO_GIT => return Ok(None),
         Err(error) => return Err(error),
     };
-    // A folder that its repository ignores, such as a scratch folder: it stands for itself.
+    // A directory that the enclosing repository ignores, such as a scratch directory, is treated as
+    // a plain directory.
     if listing.is_empty() && dir != top {
         return Ok(None);
     }
@@ -56,7 +58,7 @@ pub(super) fn list(dir: &Path, refs: &[String]) -> Result<Option<(Listing, State
     Ok(Some((listing, state)))
 }
 
-/// The folder or the nearest one above it that holds a `.git`.
+/// Returns the nearest ancestor of `dir`, or `dir` itself, that contains `.git`.
 fn top_of(dir: &Path) -> Option<PathBuf> {
     dir.ancestors().find(|path| path.join(".git").exists()).map(Path::to_owned)
 }
@@ -70,7 +72,7 @@ fn list_into(
     depth: usize,
 ) -> Result<State, SourceError> {
     let git = Git::at(dir, top)?;
-    // All at once: two of them look at every file.
+    // Run the commands concurrently, because two of them process every file.
     let status = git.start(
         "status",
         &[
@@ -117,9 +119,9 @@ fn list_into(
     let submodules = nested.len();
     for path in status.untracked {
         match path.strip_suffix('/') {
-            // Another branch of this very repository.
+            // Skip a linked worktree of the same repository.
             Some(path) if is_worktree_of(&dir.join(os(path)), top) => (),
-            // A repository within this one that it does not know as a submodule.
+            // A nested repository that is not registered as a submodule.
             Some(path) => nested.push(path.to_owned()),
             None => {
                 let listed = Listed::Entry { executable: None };
@@ -134,7 +136,8 @@ fn list_into(
     for (number, path) in nested.into_iter().enumerate() {
         let inner = dir.join(os(&path));
         listing.insert(format!("{prefix}{path}"), Listed::Folder);
-        // Not checked out: an empty folder, as a clone without submodules has it.
+        // A submodule that is not checked out stays an empty directory, as in a clone without
+        // submodules.
         if !inner.join(".git").exists() {
             continue;
         }
@@ -159,44 +162,44 @@ fn is_worktree_of(folder: &Path, top: &Path) -> bool {
     common(folder).is_some_and(|it| Some(it) == common(top))
 }
 
-/// An entry of git's index, as `git ls-files --stage -t -z` tells it.
+/// An entry of Git's index, parsed from `git ls-files --stage -t -z`.
 pub(super) struct Tracked<'a> {
     pub(super) path: &'a [u8],
     pub(super) mode: &'a str,
     pub(super) object: &'a str,
-    /// A sparse checkout left it out.
+    /// Whether a sparse checkout omits the file.
     pub(super) skipped: bool,
 }
 
 impl<'a> Tracked<'a> {
     fn read(record: &'a [u8]) -> Option<Self> {
-        // TAG MODE OBJECT STAGE\tPATH
+        // The record format is `TAG MODE OBJECT STAGE\tPATH`.
         let at = record.iter().position(|&byte| byte == b'\t')?;
         let mut fields = std::str::from_utf8(&record[..at]).ok()?.split(' ');
         let (tag, mode, object) = (fields.next()?, fields.next()?, fields.next()?);
         Some(Self { path: &record[at + 1..], mode, object, skipped: tag == "S" })
     }
 
-    /// All that was listed.
+    /// Parses every entry in the output of `git ls-files`.
     pub(super) fn all(index: &'a [u8]) -> impl Iterator<Item = Self> {
         records(index).filter_map(Self::read)
     }
 }
 
-/// What `git status` says.
+/// The parsed output of `git status`.
 #[derive(Default)]
 struct Status {
     state: State,
-    /// Whether tracked files that differ from the index are executable now.
+    /// For each modified tracked file, whether the file is executable in the worktree.
     modes: HashMap<String, bool>,
-    /// Tracked paths that are not as the last commit has them.
+    /// Tracked paths that differ from the last commit.
     changed: BTreeSet<String>,
-    /// Relative to the folder; a `/` at the end marks a repository.
+    /// Untracked paths, relative to the source directory. A trailing `/` marks a nested repository.
     untracked: Vec<String>,
 }
 
-/// Reads `git status --porcelain=v2 --branch -z`. Its paths are relative to the top;
-/// `below` is the folder's own place there.
+/// Parses `git status --porcelain=v2 --branch -z`. Git prints paths relative to the repository
+/// root, and `below` is the source directory's path from that root.
 fn parse_status(bytes: &[u8], below: &str) -> Status {
     let mut status = Status::default();
     for record in records(bytes) {
@@ -204,13 +207,14 @@ fn parse_status(bytes: &[u8], below: &str) -> Status {
         let (kind, rest) = record.split_once(' ').unwrap_or((record, ""));
         match kind {
             "#" => parse_header(rest, &mut status.state),
-            // It is no source, and is made while git looks: its `.gitignore` may come too late.
+            // Ignore Steading's state directory. It may be created while Git runs, before its
+            // `.gitignore` exists.
             "?" if relative(rest, below).is_some_and(|path| is_below(&path, STATE_FOLDER)) => (),
             "?" => {
                 status.state.dirty = true;
                 status.untracked.extend(relative(rest, below));
             }
-            // XY SUB MODE_HEAD MODE_INDEX MODE_HERE HASH HASH PATH
+            // The record format is `XY SUB MODE_HEAD MODE_INDEX MODE_WORKTREE HASH HASH PATH`.
             "1" => {
                 status.state.dirty = true;
                 let fields: Vec<&str> = rest.splitn(8, ' ').collect();
@@ -223,7 +227,8 @@ fn parse_status(bytes: &[u8], below: &str) -> Status {
                     status.changed.insert(path);
                 }
             }
-            // Unmerged, after nine fields, and what later versions may say.
+            // An unmerged entry, whose path follows nine fields, or a record type from a newer Git
+            // version.
             _ => {
                 status.state.dirty = true;
                 let path = rest.splitn(10, ' ').nth(9).and_then(|path| relative(path, below));

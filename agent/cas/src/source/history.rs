@@ -1,8 +1,8 @@
-//! Brings into the store what a checkout needs of a person's repository to make a `.git`:
-//! objects, refs, and an index of the source as it was taken.
+//! Captures the parts of the user's repository from which a checkout builds a `.git` directory:
+//! objects, refs, and an index that matches the source snapshot.
 //!
-//! A commit is packed once. The next one brings what is new in it, so that a large source does
-//! not come along with every commit.
+//! Packs are incremental. Each commit is packed once and a later commit adds only its new objects,
+//! so a large repository is not uploaded again for every commit.
 
 mod changes;
 
@@ -28,29 +28,31 @@ use crate::name::os;
 use crate::store::Store;
 use crate::tree::{self, Entry, FileEntry, Folder};
 
-/// How many packs a checkout gets before all is packed anew: git looks into each of them.
+/// Maximum number of incremental packs before everything is repacked. Git searches every pack for
+/// each object.
 const PACKS_MAX: usize = 12;
 
-/// Most refs that are told to git as known already: more only save bytes.
+/// Maximum number of refs that are recorded as already packed. A higher limit would only make later
+/// packs smaller.
 const TIPS_MAX: usize = 1_000;
 
-/// Most unpushed commits that a shallow checkout includes beyond its depth.
+/// Maximum number of unpushed commits that a shallow checkout includes beyond its depth.
 const UNPUSHED_MAX: usize = 1_000;
 
-/// What of a repository is to go with its source.
+/// Selects the Git history to include with a source snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// Every depth that a checkout may ask for; none: no repository goes along.
+    /// Every depth that a checkout may request. If the list is empty, no history is included.
     pub depths: Vec<Depth>,
-    /// What is said to be checked out, where that is not the repository's HEAD.
+    /// The commit to present as checked out, if it differs from the repository's `HEAD`.
     pub commit: Option<String>,
-    /// The run's ref, where it is not the branch that is checked out.
+    /// The run's ref, if it differs from the checked-out branch.
     pub git_ref: Option<String>,
-    /// The remote that jobs know as `origin`, where that may be another one.
+    /// The local name of the remote that jobs see as `origin`. The default is `origin`.
     pub remote: Option<String>,
-    /// A checkout may ask for submodules, so that their repositories go along, too.
+    /// Whether to include the repositories of submodules, because a checkout may request them.
     pub submodules: bool,
-    /// The repository was just fetched from the forge, so it has no local work.
+    /// Whether the repository was just fetched from the forge, and therefore has no local work.
     pub is_from_forge: bool,
 }
 
@@ -67,7 +69,7 @@ impl History {
         format!("refs/remotes/{}", self.remote.as_deref().unwrap_or("origin"))
     }
 
-    /// Patterns of the refs that matter.
+    /// Returns the `git for-each-ref` patterns for the refs that these checkouts need.
     pub(super) fn refs(&self) -> Vec<String> {
         if self.wants_all() {
             return vec!["refs/heads".to_owned(), self.remote(), "refs/tags".to_owned()];
@@ -81,8 +83,8 @@ impl History {
     }
 }
 
-/// Brings along the repository whose source is `root`. `files` is what the source holds. None
-/// where that is a part of a repository, or one without a commit.
+/// Captures the repository of the source snapshot `root`, whose content is `files`. Returns `None`
+/// if the source is only a subdirectory of a repository, or if the repository has no commit.
 pub(super) fn take(
     store: &Store,
     (root, files): (&Digest, &Folder),
@@ -126,7 +128,7 @@ pub(super) fn take(
     Ok(Some(repository))
 }
 
-/// A file of a repository's tree, whose bytes are put into the store.
+/// Stores `bytes` and returns a file entry for the repository's tree.
 pub(super) fn file(store: &Store, bytes: &[u8]) -> Result<Entry, tree::TreeError> {
     Ok(Entry::File(FileEntry::with_mode(store.put(FUNCTION, bytes)?, 0o644)))
 }
@@ -134,9 +136,10 @@ pub(super) fn file(store: &Store, bytes: &[u8]) -> Result<Entry, tree::TreeError
 struct Taking<'a> {
     store: &'a Store,
     git: Git<'a>,
-    /// The person's folder of objects.
+    /// The object directory of the user's repository.
     objects: &'a Path,
-    /// Where their own history ends, if it is not all there: a commit a line.
+    /// The content of the user's `shallow` file, with one boundary commit per line. Empty for a
+    /// full clone.
     cut: &'a str,
     scratch: &'a Path,
     state: &'a State,
@@ -144,12 +147,12 @@ struct Taking<'a> {
     commit: &'a str,
 }
 
-/// What one depth has besides objects.
+/// The refs and the shallow boundary for one checkout depth.
 struct End {
     refs: BTreeMap<String, String>,
-    /// Commits whose parents are missing.
+    /// The boundary commits, whose parents are not included.
     shallow: BTreeSet<String>,
-    /// Of some because the person has none, though the depth asks for them.
+    /// Whether the user's clone is too shallow to provide the requested depth.
     is_cut: bool,
     /// Commits whose parents are included. Empty for the full history.
     inner: BTreeSet<String>,
@@ -240,7 +243,7 @@ impl Taking<'_> {
         Ok(tree::save(self.store, &folder)?.root)
     }
 
-    /// The remote's branches with their commits, as the clone last fetched them.
+    /// Returns the remote's branches and their commits, as of the clone's last fetch.
     fn tracked(&self) -> BTreeMap<String, String> {
         let (text, prefix) =
             (String::from_utf8_lossy(&self.state.refs), self.wanted.remote() + "/");
@@ -251,8 +254,9 @@ impl Taking<'_> {
         rows.filter(|(name, _)| name != "HEAD").collect()
     }
 
-    /// The run's commit and its ancestors that no branch of the remote contains, each followed by
-    /// its parents. At most one more than [`UNPUSHED_MAX`]. Empty if the clone tracks no branch.
+    /// Lists the run's commit and its ancestors that are on no remote branch, each followed by its
+    /// parents. The list has at most [`UNPUSHED_MAX`] + 1 entries, and is empty if the clone tracks
+    /// no remote branch.
     fn unpushed(&self, tracked: &BTreeMap<String, String>) -> Result<Vec<String>, SourceError> {
         let is_pushed = self.wanted.is_from_forge || tracked.values().any(|it| it == self.commit);
         if is_pushed || tracked.is_empty() {
@@ -265,8 +269,8 @@ impl Taking<'_> {
         Ok(String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect())
     }
 
-    /// The refs that a clone of the person's repository would get. What the forge is known to
-    /// have is stronger than branches of the same name here.
+    /// Returns the refs that a clone of the user's repository would have. A remote-tracking branch
+    /// takes precedence over a local branch with the same name.
     fn refs(&self) -> Result<BTreeMap<String, String>, SourceError> {
         let text = String::from_utf8_lossy(&self.state.refs);
         let rows = || text.lines().filter_map(|line| line.split_once(' '));
@@ -285,7 +289,8 @@ impl Taking<'_> {
             };
             refs.insert(name, object.to_owned());
         }
-        // The run's own tag is at the run's commit, whatever became of it here.
+        // The run's tag must point to the run's commit, even if the local tag has been moved or
+        // deleted.
         if let Some(tag) = self.wanted.tag() {
             let commit =
                 self.git.run("rev-parse", &["--verify", "-q", &format!("{tag}^{{commit}}")]);
@@ -305,7 +310,8 @@ impl Taking<'_> {
         cut: &BTreeSet<String>,
     ) -> Result<End, SourceError> {
         if depth.commits == 0 {
-            // Something else may have been fetched in part.
+            // The `shallow` file may concern only unrelated commits, so check whether these refs'
+            // history is truncated.
             let is_cut = !cut.is_empty() && {
                 let tips = self.input(refs.values().map(String::as_str).chain([self.commit]))?;
                 let first = self.git.run_with("rev-list", &["--stdin", "--max-parents=0"], tips)?;
@@ -338,7 +344,7 @@ impl Taking<'_> {
             let shallow = parents.into_keys().map(str::to_owned).collect();
             return Ok(End { refs, shallow, is_cut: false, inner: BTreeSet::new() });
         }
-        // Tags may name tags, so that what they stand for is asked of git.
+        // Let Git resolve the tips to commits, because a tag may point to another tag.
         let input = self.input(refs.values().map(String::as_str).chain([self.commit]))?;
         let tips = self.git.run_with("rev-list", &["--stdin", "--no-walk"], input)?;
         let tips = String::from_utf8_lossy(&tips);
@@ -360,7 +366,8 @@ impl Taking<'_> {
         Ok(End { refs, shallow, is_cut, inner: inner.collect() })
     }
 
-    /// Whether one of these commits names any. A clone that was cut at its very first commit lacks nothing.
+    /// Whether any of these commits has a parent. A shallow clone whose boundary is the root commit
+    /// is complete.
     fn have_parents<'c>(
         &self,
         commits: impl Iterator<Item = &'c str>,
@@ -371,7 +378,8 @@ impl Taking<'_> {
         Ok(pairs.any(|(one, next)| one.starts_with("tree ") && next.starts_with("parent ")))
     }
 
-    /// Packs of all that can be reached from the roots, up to where history is cut.
+    /// Returns packs that contain every object reachable from `roots`, down to the `shallow`
+    /// boundary.
     fn history(
         &self,
         roots: &BTreeSet<String>,
@@ -398,16 +406,19 @@ impl Taking<'_> {
         }
         roots.iter().for_each(|root| input.extend([root, "\n"]));
         let mut more = None;
-        // What lies before a cut may come later.
+        // A full history can be packed incrementally only if no pack was shallow, because older
+        // commits may have been fetched since.
         let whole = !all || (shallow.is_empty() && packs.iter().all(|pack| !pack.tips.is_empty()));
         if held && whole && !packs.is_empty() && packs.len() < PACKS_MAX {
-            // With all history a commit stands for what is before it, else for its files.
+            // In a full history, a packed commit excludes all of its ancestors. In a shallow
+            // history, it excludes only its own tree.
             let files = if all { "" } else { "^{tree}" };
             let mut input = input.clone();
             for tip in packs.iter().flat_map(|pack| &pack.tips) {
                 let _ = writeln!(input, "^{tip}{files}");
             }
-            // One that was known may be gone: then all is packed anew.
+            // This fails if a previously packed commit no longer exists. Everything is then
+            // repacked.
             more = self.pack(&["--revs"], &input, None).ok();
         }
         let anew = more.is_none();
@@ -422,7 +433,7 @@ impl Taking<'_> {
         let others = roots.iter().filter(|root| all && *root != self.commit).cloned();
         let tips = if all && !shallow.is_empty() { 0 } else { TIPS_MAX };
         let tips = commit.chain(others).take(tips).collect();
-        // Nothing new: the last one holds this too.
+        // If there are no new objects, record that the existing packs also cover this request.
         match (pack, packs.last_mut()) {
             (Some(pack), _) => packs.push(Pack { holds: wanted, tips, ..pack }),
             (None, Some(last)) => last.holds = wanted,
@@ -431,19 +442,22 @@ impl Taking<'_> {
         Ok(packs.clone())
     }
 
-    /// Packs what the input names; none where that is nothing.
+    /// Runs `git pack-objects` on `input` and stores the pack. Returns `None` if there are no
+    /// objects to pack.
     fn pack(
         &self,
         arguments: &[&str],
         input: &str,
         objects: Option<&Path>,
     ) -> Result<Option<Pack>, SourceError> {
-        // Git writes a pack among the objects, and then renames it. So it gets a folder of objects
-        // that borrows the person's: theirs may be read-only, or on another file system.
+        // Git writes a temporary pack into the object directory and then renames it. Use a scratch
+        // object directory with the user's as an alternate, because the user's may be read-only or
+        // on another file system.
         let borrowing = || {
             let place = TempDir::new_in(self.scratch)?;
             let lender = std::path::absolute(objects.unwrap_or(self.objects))?;
-            // By a link, for a path may hold what a line cannot.
+            // Refer to the alternate through a symbolic link, because its path may contain a
+            // newline.
             std::os::unix::fs::symlink(lender, place.path().join("lender"))?;
             std::fs::create_dir(place.path().join("info"))?;
             std::fs::write(place.path().join("info/alternates"), "lender\n").map(|()| place)
@@ -451,8 +465,8 @@ impl Taking<'_> {
         let place = borrowing().map_err(|source| SourceError::Scratch { source })?;
         let base = place.path().join("pack");
         let base = base.to_string_lossy();
-        // Deltas that the person's repository has are taken over. To look for more takes
-        // longer than to copy what they would save.
+        // Reuse the deltas in the user's repository and search for no new ones. The search would
+        // take longer than transferring the bytes that it saves.
         let fixed =
             ["--quiet", "--non-empty", "--delta-base-offset", "--window=0", "--compression=3"];
         let arguments = [&fixed[..], arguments, &[&*base]].concat();
@@ -471,7 +485,7 @@ impl Taking<'_> {
         Ok(Some(Pack { name, objects, index, holds: String::new(), tips: Vec::new() }))
     }
 
-    /// A file of these lines, to be read by git.
+    /// Writes `lines` to a temporary file for use as Git's standard input.
     fn input<'l>(&self, lines: impl Iterator<Item = &'l str>) -> Result<File, SourceError> {
         let mut bytes = Vec::new();
         lines.for_each(|line| bytes.extend([os(line).as_bytes(), b"\n"].concat()));

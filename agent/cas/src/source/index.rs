@@ -1,6 +1,7 @@
-//! git's index: which files a repository tracks, and how they stood when they were looked at.
+//! Writes Git's index file, which lists the tracked files with their object IDs and stat data.
 //!
-//! The one that goes with a source knows no disk yet: see [`look_at`].
+//! The index in a snapshot has no stat data. [`refresh_stat_data`] adds it after the files have
+//! been written to a job's workspace.
 
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -12,59 +13,63 @@ use nix::sys::stat::FileStat;
 use crate::name::os;
 use crate::sys;
 
-/// Modes as git has them.
+/// File modes used by Git.
 pub(super) const EXECUTABLE: u32 = 0o100_755;
 pub(super) const FILE: u32 = 0o100_644;
 pub(super) const SYMLINK: u32 = 0o120_000;
 pub(super) const SUBMODULE: u32 = 0o160_000;
 
-/// Bytes of an entry's times, numbers, mode, owner and size.
+/// Size of an entry's stat data: times, device, inode, mode, owner and size.
 const STAT_BYTES: usize = 40;
-/// Where the mode is among them.
+/// Offset of the mode within the stat data.
 const MODE_AT: usize = 24;
 
-/// Of a file that is [`Filtered::Large`], this byte of its times is 1 until it is looked at. Who does not know that overwrites it.
+/// Offset of a marker byte within the stat data. The byte is 1 for a [`Filtered::Lfs`] file until
+/// the stat data is filled in. An older agent simply overwrites it.
 const LARGE_AT: usize = 0;
 
-/// In the flags: git is not to look whether the file was changed.
+/// The "assume unchanged" flag.
 const ASSUMED: u16 = 0x8000;
-/// In the flags: two more bytes of them follow.
+/// The flag indicating that two bytes of extended flags follow.
 const EXTENDED: u16 = 0x4000;
-/// In those: the file is missing because a sparse checkout left it out.
+/// The extended "skip worktree" flag, for files omitted by a sparse checkout.
 const SKIPPED: u16 = 0x4000;
-/// In the flags: length of the path, or this for longer ones.
+/// Maximum path length that fits in the flags. Longer paths store this value.
 const PATH_BYTES_MAX: u16 = 0x0fff;
 
-/// A tracked path.
+/// One tracked path in the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) path: String,
     pub(super) mode: u32,
-    /// The object's name, hexadecimal.
+    /// The object ID in hexadecimal.
     pub(super) object: String,
-    /// Not on the disk, and not missed.
+    /// Whether a sparse checkout omits the file, so that Git does not report it as deleted.
     pub(super) skipped: bool,
     pub(super) filtered: Filtered,
 }
 
-/// Whether there are other bytes on the disk than in the object, which only the person's git can compare.
+/// Whether a Git filter makes a file's content differ from its object. Only the user's Git has the
+/// filter that is needed to compare the two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Filtered {
     #[default]
     No,
-    /// By Git LFS. A job's git believes it to be unchanged as long as nothing touches it.
+    /// The file was written by Git LFS. A job's Git treats the file as unchanged until its stat
+    /// data changes.
     Large,
-    /// A job's git never looks at it: it would commit in the clear what the filter encrypts.
+    /// The file was written by another filter. A job's Git never examines the file, because Git
+    /// would otherwise commit content that the filter should have encrypted.
     Otherwise,
 }
 
-/// The name that git gives to a file of these bytes, by the hash of the name `like`.
+/// Computes the Git object ID of a blob, using the same hash algorithm as the object ID `like`.
 pub(super) fn name_of_blob(bytes: &[u8], like: &str) -> String {
     let blob = [format!("blob {}\0", bytes.len()).as_bytes(), bytes].concat();
     hex::encode(digest(if like.len() == 40 { &SHA1_FOR_LEGACY_USE_ONLY } else { &SHA256 }, &blob))
 }
 
-/// Writes rows as an index that has seen none of the files. None: an object's name is none.
+/// Encodes rows as an index without stat data. Returns `None` if an object ID is invalid.
 pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
     rows.sort_by_cached_key(|row| os(&row.path).into_owned());
     let extended = rows.iter().any(|row| row.skipped);
@@ -89,7 +94,7 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
             bytes.extend(SKIPPED.to_be_bytes());
         }
         bytes.extend(path.as_bytes());
-        // One to eight NULs, up to a multiple of eight.
+        // Pad the entry with one to eight NUL bytes, to a multiple of eight bytes.
         let length = bytes.len() - begin;
         bytes.resize(begin + (length / 8 + 1) * 8, 0);
     }
@@ -97,11 +102,12 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Notes how the files stand below `root`, so that git need not read them to know that they are
-/// what was checked out. `hash_bytes`: of an object's name. None: the bytes are no index.
+/// Fills in each entry's stat data from the files under `root`, so that Git sees the files as
+/// unchanged without reading them. `hash_bytes` is the length of an object ID. Returns `None` if
+/// `index` is malformed.
 ///
-/// Answers the newest second that a [large](Filtered::Large) file is dated with, or 0: git reads those again that are of
-/// the same second as the index.
+/// Returns the latest modification time, in seconds, of any [LFS](Filtered::Lfs) file, or 0 if
+/// there is none. Git rereads files that were modified in the same second as the index.
 pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Option<u64> {
     let end = index.len().checked_sub(hash_bytes)?;
     if index.get(..4)? != b"DIRC" {
@@ -137,7 +143,7 @@ pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Op
     Some(newest_s)
 }
 
-/// All numbers are cut to 32 bits, as git cuts them.
+/// Writes stat data into an index entry. Every value is truncated to 32 bits, as Git does.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "git does the same")]
 fn note(entry: &mut [u8], stat: &FileStat) {
     let before = [

@@ -23,20 +23,22 @@ use std::fmt::Write as _;
 use super::files::quoted;
 use super::index::Filtered;
 
-/// The file in the repository's tree that holds [`Local`].
+/// Name of the file in the repository's tree that holds the encoded [`LocalWork`].
 pub(super) const FACTS: &str = "local";
 
-/// The hook that keeps `origin/BRANCH` at an unpushed commit. It reads the [`PIN_SECTION`].
+/// The Git hook that keeps `origin/BRANCH` at an unpushed commit. The hook reads its settings from
+/// [`PIN_SECTION`].
 pub(super) const PIN_HOOK: &str = include_str!("keep-unpushed.sh");
 pub(super) const PIN_SECTION: &str = "[steading]";
 
-/// Start of the section that refuses pushes. Git's error message quotes the section's URL.
+/// Start of the Git configuration section that blocks pushes. Git's error message quotes the
+/// section's URL.
 pub(super) const REFUSAL_SECTION: &str = "[url \"/push-refused-because-the-checkout-has-";
 
-/// Content of [`FACTS`] for a commit that was fetched from the forge.
+/// Content of [`LOCAL_WORK_FILE`] for a commit that was fetched from the forge.
 const FROM_FORGE: &str = "forge\n";
 
-/// The local state of a user's clone.
+/// How a user's clone differs from its remote.
 #[derive(Debug, Default)]
 pub(super) struct Local {
     /// The files differ from the run's commit.
@@ -47,11 +49,11 @@ pub(super) struct Local {
     /// but there can be more if the unpushed work includes a merge.
     pub(super) fork_points: BTreeSet<String>,
     pub(super) filtered: Filtered,
-    /// The remote's branches with their commits, as the clone last fetched them.
+    /// The remote's branches and their commits, as of the clone's last fetch.
     pub(super) tracked: BTreeMap<String, String>,
 }
 
-/// Where the run's branch was on the remote, as far as the snapshot knows.
+/// The position of the run's branch on the remote, as recorded in the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Upstream {
     /// The run's commit itself came from the forge.
@@ -66,14 +68,16 @@ pub enum Upstream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PushRefusal {
     Uncommitted,
-    /// A filter such as git-crypt wrote files, and the job's Git cannot reverse it.
+    /// A filter such as git-crypt has decoded files, and the job's Git cannot encode them again.
     Filtered,
-    /// The checkout has the content of Git LFS files, but not the filter that makes pointers.
+    /// The checkout has the content of Git LFS files, but lacks the filter that converts them to
+    /// pointers.
     LargeFiles,
 }
 
 impl Local {
-    /// The content of [`FACTS`]. `None` stands for a commit that was fetched from the forge.
+    /// Encodes the content of [`LOCAL_WORK_FILE`]. `None` represents a commit that was fetched from
+    /// the forge.
     pub(super) fn encode(local: Option<&Self>) -> String {
         let Some(local) = local else { return FROM_FORGE.to_owned() };
         let mut text = String::from(if local.is_dirty { "dirty\n" } else { "" });
@@ -123,7 +127,8 @@ impl Local {
         }
     }
 
-    /// The settings for [`PIN_HOOK`], if the run's `commit` on `branch` is not pushed.
+    /// Returns the Git configuration for [`PIN_HOOK`], if the run's `commit` on `branch` has not
+    /// been pushed.
     pub(super) fn pin(&self, branch: &str, commit: &str) -> Option<String> {
         let pushed = self.tracked.get(branch).map_or("", String::as_str);
         (!branch.is_empty() && self.is_unpushed).then(|| {
@@ -132,7 +137,7 @@ impl Local {
         })
     }
 
-    /// Returns the contents of the reflog file for `origin/BRANCH`. It tells `git pull --rebase`
+    /// Returns the content of the reflog for `origin/BRANCH`. The reflog shows `git pull --rebase`
     /// where the unpushed commits begin, so that the rebase keeps them.
     pub(super) fn reflog(&self) -> String {
         self.fork_points
@@ -158,7 +163,7 @@ impl PushRefusal {
         }
     }
 
-    /// Settings that send every push to a path that does not exist.
+    /// Returns Git configuration that redirects every push to a nonexistent path.
     pub(super) fn settings(self) -> String {
         let reason = match self {
             Self::Uncommitted => "uncommitted-changes",

@@ -1,41 +1,44 @@
-//! What was brought along of a repository before, in one text file beside the store.
+//! A cache of the Git packs and repository trees that earlier snapshots produced. It is stored in
+//! one text file next to the blob store.
 //!
-//! Only a memory: where it is missing or torn, all is packed again.
+//! The cache is only an optimization. If its file is missing or truncated, everything is packed
+//! again.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
 use steading_model::Digest;
 
-/// First line of the file.
+/// The first line of the cache file.
 const HEADER: &str = "steading repository 1";
 
-/// Largest file that is read, bytes.
+/// A cache file larger than this is ignored.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// Most repositories that are remembered: a person goes back and forth between few.
+/// Maximum number of cached repository trees. A user typically switches between only a few states.
 const REPOSITORIES_MAX: usize = 32;
 
-/// A pack of objects in the store.
+/// A Git pack whose files are in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pack {
-    /// As git calls it, without `pack-`.
+    /// Git's name for the pack, without the `pack-` prefix.
     pub(super) name: String,
     pub(super) objects: Digest,
     pub(super) index: Digest,
-    /// Names all that can be had from this pack and those before it.
+    /// A hash of the history request that this pack satisfies, together with the packs before it.
     pub(super) holds: String,
-    /// Commits in it of which nothing is missing here.
+    /// Commits that this pack and its predecessors cover completely, so that later packs can
+    /// exclude them.
     pub(super) tips: Vec<String>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// By what it was made of; the last one was used last.
+    /// Repository trees keyed by a hash of their inputs, with the most recent last.
     repositories: Vec<(String, Digest)>,
-    /// Packs that build upon each other, of commits with their files.
+    /// The chain of incremental packs for shallow histories.
     commits: Vec<Pack>,
-    /// Likewise, with all history.
+    /// The chain of incremental packs for the full history.
     all: Vec<Pack>,
 }
 
@@ -49,7 +52,7 @@ impl Memory {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        // The last line tells that none is missing.
+        // The final `end` line shows that the file is complete.
         let text = text.strip_prefix(HEADER)?.strip_suffix("\nend\n")?;
         let mut memory = Self::default();
         for line in text.lines().filter(|line| !line.is_empty()) {
@@ -74,7 +77,7 @@ impl Memory {
         Some(memory)
     }
 
-    /// Writes it. Where that fails, the next run takes longer.
+    /// Saves the cache. A failure only slows down the next run.
     pub(super) fn save(&self, path: &Path) {
         let mut text = HEADER.to_owned();
         for (key, digest) in &self.repositories {
@@ -87,7 +90,7 @@ impl Memory {
             }
         }
         text.push_str("\nend\n");
-        // In one piece, for another process may read it.
+        // Replace the file atomically, because another process may be reading it.
         if let Err(error) = steading_base::replace(path, text.as_bytes()) {
             tracing::debug!(path = %path.display(), %error, "cannot save the Git pack list");
         }

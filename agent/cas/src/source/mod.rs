@@ -1,12 +1,12 @@
-//! Snapshots of a source: what a run is built from.
+//! Snapshots of the source tree that a run builds.
 //!
-//! In a git repository: the tracked files and the untracked ones that it does not
-//! ignore, submodules with theirs. Elsewhere: everything that no `.gitignore` ignores,
-//! hidden files too, `.git` not. A file that has not changed since the last snapshot is
-//! only looked at.
+//! In a Git repository, a snapshot contains the tracked files and the untracked files that are not
+//! ignored, including the files of submodules. Outside a repository, it contains every file that no
+//! `.gitignore` excludes, including hidden files but not `.git`. Files that are unchanged since the
+//! last snapshot are not read again.
 //!
-//! With a source its repository may go along, as much of it as checkouts ask for: see
-//! [`History`] and [`lay_out`].
+//! A snapshot can also include as much of the Git history as the workflow's checkouts need. See
+//! [`History`] and [`write_git_dir`].
 
 mod files;
 mod git;
@@ -46,35 +46,38 @@ pub use repository::{Depth, Head, Laid, lay_out};
 pub use reuse::{is_checkout_of, reuse};
 pub use submodules::lay_out_submodules;
 
-/// What a source tree never holds: the farm's own state.
+/// Steading's local state directory, which is always excluded from a snapshot, and its parent.
 const STATE_FOLDER: &str = ".steading/state";
 const OWN_FOLDER: &str = ".steading";
 
-/// A snapshot.
+/// A snapshot of a source tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// Of the root `Directory`.
+    /// Digest of the root `Directory` message.
     pub root: Digest,
-    /// Regular files and symbolic links.
+    /// Number of regular files and symbolic links.
     pub files: u32,
     pub bytes: u64,
-    /// Files that were read; the others were known from their times.
+    /// Number of files that had to be read. The digests of the other files came from the hash
+    /// cache.
     pub rehashed: u32,
-    /// The tree differs from the commit, or there is no commit. Always true outside git.
+    /// Whether the tree differs from the checked-out commit, or there is no commit. Always true
+    /// outside a Git repository.
     pub dirty: bool,
-    /// The commit checked out, 40 hexadecimal digits, or 64.
+    /// The checked-out commit, as 40 or 64 hexadecimal digits.
     pub head: Option<String>,
-    /// The branch checked out, as `refs/heads/NAME`.
+    /// The checked-out branch, as `refs/heads/NAME`.
     pub git_ref: Option<String>,
-    /// What [`lay_out`] makes a `.git` of, if that was asked for and there is a repository.
+    /// The tree from which [`write_git_dir`] builds a `.git` directory. `None` if no history was
+    /// requested or the source is not a repository.
     pub repository: Option<Digest>,
-    /// Why there is none although the source is a repository.
+    /// The reason why `repository` is `None` even though the source is a repository.
     pub without: Option<String>,
-    /// Files of the commit that it lacks, because the person's checkout is sparse.
+    /// Number of tracked files that the snapshot lacks because the user's checkout is sparse.
     pub left_out: usize,
 }
 
-/// Why no snapshot could be taken.
+/// An error from taking a source snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     #[error("cannot read source directory `{path}`")]
@@ -96,56 +99,56 @@ pub enum SourceError {
     Walk(#[source] ignore::Error),
 }
 
-/// A path of the source.
+/// How a listed path is to be captured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Listed {
-    /// Whatever stands there; of a file's mode, what `executable` says unless it is none:
-    /// then the disk knows.
+    /// A file or symbolic link. `executable` overrides a file's mode, and `None` means that the
+    /// mode is read from disk.
     Entry { executable: Option<bool> },
-    /// A folder that is kept although nothing is in it.
+    /// A directory that is included even if it is empty.
     Folder,
 }
 
-/// Relative paths with what they are, sorted.
+/// The paths to capture, sorted and relative to the source root.
 type Listing = BTreeMap<String, Listed>;
 
-/// What git knows of a folder.
+/// The Git state of a source directory.
 #[derive(Clone, Debug, Default)]
 struct State {
     dirty: bool,
     head: Option<String>,
     git_ref: Option<String>,
-    /// The folder, where it is a repository's own.
+    /// The directory's path, if it is the root of a repository.
     top: Option<PathBuf>,
-    /// Answer of `git ls-files`.
+    /// Output of `git ls-files`.
     index: Vec<u8>,
-    /// Tracked paths that are not as the last commit has them.
+    /// Tracked paths that differ from the last commit.
     changed: BTreeSet<String>,
-    /// Repositories in this one.
+    /// Paths of the repositories nested in this repository.
     nested: Vec<String>,
-    /// Those of them that are submodules and checked out, by their paths.
+    /// The state of each checked-out submodule, by path.
     submodules: BTreeMap<String, Self>,
-    /// Answer of `git for-each-ref`.
+    /// Output of `git for-each-ref`.
     refs: Vec<u8>,
 }
 
-/// Takes a snapshot of the source in `dir` into the store. `memo` is a file that
-/// remembers what its files hashed to. The store's own folder never belongs to a source.
+/// Takes a snapshot of the source tree in `dir` and writes it to `store`. `hash_cache` is the file
+/// that caches file digests between snapshots. The store's own directory is always excluded.
 ///
 /// # Errors
 ///
-/// [`SourceError`] says what stands in the way, by name.
+/// [`SourceError`], which names the path or command that failed.
 pub fn snapshot(store: &Store, dir: &Path, memo: &Path) -> Result<Source, SourceError> {
     let history = History::default();
     snapshot_with(store, Files::of(dir, &history)?, memo, &history)
 }
 
-/// [`snapshot`] with what is wanted of the source's repository. Where git cannot give that, the
-/// snapshot says why, and is one all the same.
+/// Like [`snapshot`], but also captures the Git history requested by `history`. If Git cannot
+/// provide the history, the snapshot still succeeds and records the reason.
 ///
 /// # Errors
 ///
-/// As [`snapshot`].
+/// Same as [`snapshot`].
 pub fn snapshot_with(
     store: &Store,
     files: Files,
@@ -155,7 +158,7 @@ pub fn snapshot_with(
     snapshot_at(SystemTime::now(), store, files, memo, history)
 }
 
-/// The names of a source's files, and what git says of them: all that needs no store.
+/// The file listing and Git state of a source tree. It can be collected before the store is open.
 #[derive(Debug)]
 pub struct Files {
     dir: PathBuf,
@@ -164,11 +167,11 @@ pub struct Files {
 }
 
 impl Files {
-    /// Lists them.
+    /// Lists the source files in `dir`.
     ///
     /// # Errors
     ///
-    /// As [`snapshot`].
+    /// Same as [`snapshot`].
     pub fn of(dir: &Path, history: &History) -> Result<Self, SourceError> {
         let dir_error = |source| SourceError::Dir { path: dir.to_owned(), source };
         let dir = dir.canonicalize().map_err(dir_error)?;
@@ -180,7 +183,7 @@ impl Files {
     }
 }
 
-/// `now`: a time before any file is looked at.
+/// `now` must be taken before any file is examined.
 fn snapshot_at(
     now: SystemTime,
     store: &Store,
@@ -196,7 +199,8 @@ fn snapshot_at(
     for hidden in [STATE_FOLDER].into_iter().chain(own.as_deref().filter(|it| !it.is_empty())) {
         listing.retain(|path, _| !is_below(path, hidden));
     }
-    // A folder that was made for the state is no source either: the first run did not find it.
+    // Omit `.steading` if it holds only the state directory. Otherwise the first run, which creates
+    // that directory, would change the snapshot.
     if !listing.keys().any(|path| path != OWN_FOLDER && is_below(path, OWN_FOLDER)) {
         listing.remove(OWN_FOLDER);
     }
@@ -234,21 +238,22 @@ fn is_below(path: &str, folder: &str) -> bool {
     path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Looks at what is listed: the tree without its regular files, and those.
+/// Stats every listed path. Returns a tree of the directories and symbolic links, and the regular
+/// files that still need to be hashed.
 fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceError> {
     let io_error = |path: &str, source: Errno| tree::io_error("stat", dir.join(path), source);
     let root = sys::open_root(dir).map_err(|source| io_error("", source))?;
     let (mut folder, mut wanted) = (Folder::default(), Vec::with_capacity(listing.len()));
     let mut parents = Parents::default();
     for (path, listed) in listing {
-        // A parent that has become a symbolic link leads elsewhere: what was listed
-        // below it is gone.
+        // Skip paths below a parent that has been replaced by a symbolic link, because they no
+        // longer exist in the source.
         if !parents.are_folders(&root, path).map_err(|source| io_error(path, source))? {
             continue;
         }
         let stat = match sys::stat_at(&root, &*os(path)) {
             Ok(stat) => stat,
-            // Tracked, and deleted.
+            // The file is tracked but has been deleted.
             Err(Errno::ENOENT | Errno::ENOTDIR) => continue,
             Err(source) => return Err(io_error(path, source).into()),
         };
@@ -271,10 +276,11 @@ fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceEr
                     folder.insert(path, Entry::Folder(Folder::default()))?;
                 }
             }
-            // Tracked as a file, and now a folder: what is in it is listed by itself.
+            // A tracked file has been replaced by a directory, whose entries are listed separately.
             (SFlag::S_IFDIR, Listed::Entry { .. }) => (),
             (SFlag::S_IFREG, Listed::Folder) => (),
-            // Left by something that runs: it would be of no use elsewhere.
+            // Special files such as sockets belong to a running process and are useless on another
+            // machine.
             (kind, _) => {
                 tracing::warn!("omitted from the source snapshot: {}", unsupported(kind, path))
             }
@@ -283,8 +289,8 @@ fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceEr
     Ok((folder, wanted))
 }
 
-/// Which folders were seen to be folders. Paths come sorted, so the last one's parents
-/// are most of what is asked.
+/// Caches whether each parent path is a real directory. Consecutive paths share most of their
+/// parents.
 #[derive(Default)]
 struct Parents {
     known: std::collections::HashMap<String, bool>,
@@ -307,7 +313,8 @@ impl Parents {
     }
 }
 
-/// Puts the files into the store, and into the folder.
+/// Stores the regular files and adds them to the tree. Also returns the number of files that were
+/// read.
 fn take(
     store: &Store,
     dir: &Path,
@@ -316,7 +323,7 @@ fn take(
     wanted: &[Wanted],
 ) -> Result<(Folder, u32), SourceError> {
     let root = sys::open_root(dir).map_err(|source| tree::io_error("open", dir, source))?;
-    // Also what only points to a file, as Git LFS leaves it: jobs get that on GitHub too.
+    // Accept every file, including Git LFS pointer files, which jobs on GitHub also receive.
     let inspect = |_: &str, _: &[u8]| Ok(());
     let hashing = Hashing { store, root: &root, dir, wanted, inspect: &inspect, refuse: None };
     let stored = hashing.store_wanted(Some(memory))?;

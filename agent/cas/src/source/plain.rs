@@ -1,4 +1,4 @@
-//! A source outside git.
+//! Lists the source files of a directory that is not in a Git repository.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -8,10 +8,10 @@ use ignore::WalkBuilder;
 use super::{Listed, Listing, STATE_FOLDER, SourceError};
 use crate::name::text_of;
 
-/// Lists what no ignore file ignores, empty folders too.
+/// Lists every path that no `.gitignore` excludes, including empty directories.
 pub(super) fn list(dir: &Path) -> Result<Listing, SourceError> {
     let mut listing = Listing::new();
-    // Not entered: it may be another user's, and closed.
+    // Do not descend into the state directory, which may belong to another user and be unreadable.
     let state = dir.join(STATE_FOLDER);
     let walk = WalkBuilder::new(dir)
         .hidden(false)

@@ -1,4 +1,5 @@
-//! The program `git`, in a repository of the person's.
+//! Runs `git` in the user's repository, isolated from environment variables and settings that would
+//! change its results.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,14 +8,15 @@ use std::process::{Child, Command, Stdio};
 
 use super::SourceError;
 
-/// What is said when there is no git. Compared with, so it stands once.
+/// The error message when Git is not installed. Callers compare against this constant.
 pub(super) const NO_GIT: &str = "git is not installed";
 
-/// How git tells of a folder whose untracked files it cannot list. It goes on without them.
+/// Prefix of Git's warning about an unreadable directory. Git continues without that directory's
+/// untracked files.
 const CLOSED: &str = "warning: could not open directory ";
 
-/// Set in hooks and by people, where they name another repository than the folder's, or show
-/// it otherwise than it is.
+/// Environment variables, set by hooks or users, that would make Git use another repository or
+/// present this one differently.
 const MISLEADING: [&str; 17] = [
     "GIT_ALTERNATE_OBJECT_DIRECTORIES",
     "GIT_COMMON_DIR",
@@ -35,8 +37,8 @@ const MISLEADING: [&str; 17] = [
     "GIT_WORK_TREE",
 ];
 
-/// What a repository's own settings may not hold if it belongs to somebody else: they name
-/// programs that git would run here, or lead to more settings.
+/// Configuration keys that make another user's repository unsafe to read, because they can run
+/// programs or load further configuration.
 const STRANGE: [&str; 6] = [
     "filter.",
     "include.",
@@ -46,19 +48,23 @@ const STRANGE: [&str; 6] = [
     "remote.",
 ];
 
-/// `git` in one folder.
+/// Runs Git commands in one directory.
 #[derive(Debug)]
 pub(super) struct Git<'a> {
     dir: &'a Path,
-    /// The repository's folder, where it belongs to somebody else.
+    /// The repository's root, if the repository belongs to another user and must be passed as
+    /// `safe.directory`.
     foreign: Option<&'a Path>,
-    /// Where objects are written to and read from, instead of the repository.
+    /// An object directory to use instead of the repository's own.
     objects: Option<&'a Path>,
 }
 
 impl<'a> Git<'a> {
-    /// Git refuses a repository of another user, for its settings may name programs. One that
-    /// names none is read all the same: a container with somebody's clone is such a case.
+    /// Prepares to run Git in `dir`, inside the repository at `top`.
+    ///
+    /// Git rejects a repository that another user owns, because its configuration may run programs.
+    /// Such a repository is allowed here if its configuration runs none. A clone mounted into a
+    /// container is a common case.
     pub(super) fn at(dir: &'a Path, top: &'a Path) -> Result<Self, SourceError> {
         let mut git = Self { dir, foreign: None, objects: None };
         let us = nix::unistd::geteuid().as_raw();
@@ -67,7 +73,7 @@ impl<'a> Git<'a> {
         if owners.into_iter().all(|owner| owner.is_ok_and(|owner| owner == us)) {
             return Ok(git);
         }
-        // A file of that name leads elsewhere: git may decide.
+        // If `.git` is a file that points elsewhere, leave the ownership check to Git.
         let Ok(config) = repository.join("config").canonicalize() else { return Ok(git) };
         let named =
             git.run("config", &["--file", &config.to_string_lossy(), "--name-only", "--list"])?;
@@ -82,12 +88,12 @@ impl<'a> Git<'a> {
         Ok(git)
     }
 
-    /// The same with another place for objects.
+    /// Returns a runner that uses `objects` as its object directory.
     pub(super) fn with_objects(&self, objects: &'a Path) -> Self {
         Self { objects: Some(objects), ..*self }
     }
 
-    /// Runs it to its end.
+    /// Runs a command to completion and returns its standard output.
     pub(super) fn run(
         &self,
         command: &'static str,
@@ -96,7 +102,8 @@ impl<'a> Git<'a> {
         self.finish(self.start(command, arguments)?, command)
     }
 
-    /// Likewise, with a file as its input: a pipe could fill up while its answer does.
+    /// Like `run`, with a file as standard input. A pipe could deadlock if both the input and the
+    /// output buffers filled up.
     pub(super) fn run_with(
         &self,
         command: &'static str,
@@ -126,10 +133,11 @@ impl<'a> Git<'a> {
         }
         git.arg("-C")
             .arg(self.dir)
-            // Neither a program of the repository's choice nor a lock that gets in the way.
+            // Do not run the repository's file system monitor, and take no locks that could disturb
+            // the user.
             .args(["-c", "core.fsmonitor=false", "-c", "core.quotePath=false"])
             .arg("--no-optional-locks")
-            // What is packed at once is one pack.
+            // Make `pack-objects` write a single pack.
             .args(["-c", "pack.packSizeLimit=0"])
             .env("GIT_NO_REPLACE_OBJECTS", "1")
             .env("LC_ALL", "C");

@@ -48,31 +48,34 @@ use crate::tree::{Materialize, TreeError, TreeReader, io_error, materialize_in, 
 pub(super) const OBJECTS: &str = "objects";
 pub(super) const INDEX: &str = "index";
 
-/// Behind the name of a depth, of an empty file: the person's own history ends before it.
+/// Suffix of a depth's name, for the empty marker file indicating that the user's clone is
+/// shallower than that depth.
 pub(super) const CUT: &str = ".cut";
 
 /// Suffix of a depth's name, for the file that lists the commits whose parents the depth includes.
 pub(super) const INNER: &str = ".inner";
 
-/// From a file's second until files are surely dated with the next one: their clock lags by a tick.
+/// How long after the start of a second new files are guaranteed to get a timestamp in the next
+/// second. The file timestamp clock lags by up to one tick.
 const NEXT_SECOND: Duration = Duration::from_millis(1_020);
 
-/// How much history a checkout gets.
+/// The amount of history that a checkout receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Depth {
-    /// Commits from the one that is checked out; 0: all, with every branch and tag.
+    /// Number of commits, counting from the checked-out commit. Zero means the full history with
+    /// all branches and tags.
     pub commits: u32,
-    /// Every tag, although not every commit.
+    /// Whether to include all tags, even if the history is shallow.
     pub tags: bool,
 }
 
 impl Depth {
-    /// The commit alone.
+    /// Only the checked-out commit.
     pub const COMMIT: Self = Self { commits: 1, tags: false };
-    /// Everything.
+    /// The full history with all branches and tags.
     pub const ALL: Self = Self { commits: 0, tags: true };
 
-    /// Its folder.
+    /// The name of this depth's directory in the repository's tree.
     pub(super) fn name(self) -> String {
         let tags = if self.tags && self.commits > 0 { "-tags" } else { "" };
         format!("depth-{}{tags}", self.commits)
@@ -87,52 +90,58 @@ impl Depth {
         Some(Self { commits: commits.parse().ok()?, tags })
     }
 
-    /// How much it is worth to somebody who wants another one that is not there.
+    /// Orders depths by the amount of history, to choose the best substitute for a depth that is
+    /// not available.
     fn rank(self) -> (u32, bool) {
         (self.commits.wrapping_sub(1), self.tags)
     }
 }
 
-/// The history that a checkout has got.
+/// Describes the history that a checkout actually received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Laid {
-    /// Another one than was asked for where that did not come along.
+    /// The depth that was used. It differs from the requested depth if the snapshot did not include
+    /// that depth.
     pub depth: Depth,
-    /// It has less even than that, for the source is a shallow clone.
+    /// Whether the history is shorter than `depth`, because the user's clone is shallow.
     pub is_cut: bool,
     pub upstream: Upstream,
     pub push_refusal: Option<PushRefusal>,
 }
 
-/// What a checkout is of.
+/// The parameters of a checkout.
 #[derive(Clone, Copy, Debug)]
 pub struct Head<'a> {
-    /// `github.sha`.
+    /// The value of `github.sha`.
     pub commit: &'a str,
-    /// `github.ref`.
+    /// The value of `github.ref`.
     pub git_ref: &'a str,
-    /// Of a pull request: its branch, where that is at this commit whatever `origin` has. Else empty.
+    /// For a pull request, the branch whose remote-tracking ref is set to this commit regardless of
+    /// the remote's state. Otherwise empty.
     pub pulled: &'a str,
     pub depth: Depth,
-    /// How many levels of submodules are wanted.
+    /// Number of submodule levels to check out.
     pub submodules: u32,
     /// URL of `origin`.
     pub url: &'a str,
-    /// More lines of the repository's configuration.
+    /// Additional lines for the repository's configuration.
     pub config: &'a str,
-    /// The checkout installs the Git LFS filter.
+    /// Whether the checkout installs the Git LFS filter.
     pub lfs: bool,
-    /// [`reuse`](fn@super::reuse) has prepared an earlier `.git`, which is extended and not replaced.
+    /// Whether [`reuse`](fn@super::reuse) has prepared an existing `.git`, which is then extended
+    /// instead of replaced.
     pub is_reused: bool,
 }
 
-/// Makes `.git` in a directory that the source was just written to. Unless [`Head::is_reused`] is
-/// set, only the `modules` of an existing `.git` are kept. Runs no program. Blocks, for up to a
-/// second if the source has Git LFS files.
+/// Creates `.git` in a directory to which the source has just been written. Unless
+/// [`CheckoutSpec::is_reused`] is set, only the `modules` of an existing `.git` are kept.
+///
+/// This function runs no external program. It blocks, and sleeps for up to a second if the source
+/// has Git LFS files. All blobs must be in the store.
 ///
 /// # Errors
 ///
-/// [`TreeError`], as when a tree is written. All blobs must be in the store.
+/// [`TreeError`], as when materializing a tree.
 pub fn lay_out(
     store: &Store,
     repository: &Digest,
@@ -170,7 +179,8 @@ pub fn lay_out(
         head.is_reused && is_folder && dest.beneath(Path::new(".git/reftable")).is_err();
     match is_folder {
         true if is_reused => Ok(()),
-        // Submodules that this checkout leaves alone have their repositories there.
+        // Keep `modules`, which holds the repositories of submodules that this checkout does not
+        // touch.
         true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_but("modules")),
         false => remove_at(dest.fd(), c".git").map_err(io::Error::from),
     }
@@ -185,7 +195,7 @@ pub fn lay_out(
         let inner = text_of(&(depth.name() + INNER))?;
         earlier.merge_into(&git, inner.as_deref(), owner).map_err(failed("write"))?;
     }
-    // Tools put files into these without making them.
+    // Other tools write into these directories without creating them.
     for path in [".git/hooks", ".git/info", ".git/refs/heads", ".git/refs/tags"] {
         make(path)?;
     }
@@ -224,7 +234,8 @@ pub fn lay_out(
     let mut index = store.get(function, &index)?.ok_or(TreeError::Missing(index))?.to_vec();
     let filtered_s = index::look_at(dest.fd(), &mut index, head.commit.len() / 2)
         .ok_or_else(|| malformed("the Git index is invalid"))?;
-    // Only an index of a later second keeps git from comparing them, with a filter that it may lack.
+    // Write the index in a later second than the LFS files. Otherwise Git would compare their
+    // content, using a filter that the job may lack.
     let later = UNIX_EPOCH + Duration::from_secs(filtered_s.min(u32::MAX.into())) + NEXT_SECOND;
     if let Ok(wait) = later.duration_since(SystemTime::now()) {
         #[expect(clippy::disallowed_methods, reason = "the clock itself is waited for")]
@@ -237,7 +248,7 @@ pub fn lay_out(
     Ok(Laid { depth, is_cut, upstream, push_refusal })
 }
 
-/// The files of a reused `.git` that the snapshot has as well.
+/// The files of a reused `.git` that must be merged with the snapshot's versions.
 struct Earlier {
     config: String,
     packed_refs: String,
@@ -275,9 +286,9 @@ impl Earlier {
     }
 }
 
-/// Where the commit is known by which name, as `actions/checkout` leaves it.
+/// The refs that a checkout creates, matching the behaviour of `actions/checkout`.
 struct Refs<'a> {
-    /// Content of HEAD.
+    /// Content of the `HEAD` file.
     head: String,
     branch: Option<&'a str>,
     at_the_commit: Vec<String>,
@@ -300,7 +311,7 @@ impl<'a> Refs<'a> {
     }
 }
 
-/// Whether git would take the name, by and large, and the file system too.
+/// Whether `name` is a valid ref name and a safe file path. This approximates Git's rules.
 pub(super) fn is_ref(name: &str) -> bool {
     let fine = |part: &str| {
         !part.is_empty() && !part.starts_with('.') && !part.ends_with(".lock") && part.len() < 250
@@ -313,7 +324,8 @@ pub(super) fn is_ref(name: &str) -> bool {
         && name.split('/').all(fine)
 }
 
-/// `gc.auto` alone does not keep git 2.54 from repacking in the background.
+/// Builds the configuration of a new repository. It also disables `maintenance.auto`, because Git
+/// 2.54 repacks in the background even with `gc.auto = 0`.
 fn initial_config(head: &Head<'_>) -> String {
     let (version, format) = match head.commit.len() {
         64 => (1, "[extensions]\n\tobjectformat = sha256\n"),
@@ -333,7 +345,8 @@ fn branch_config(branch: &str) -> String {
     format!("[branch {}]\n\tremote = origin\n\tmerge = {merge}\n", quoted(branch))
 }
 
-/// In quotes only where it may need them: `npm init` reads the file itself, and keeps them.
+/// Quotes a configuration value only if necessary, as Git does. `npm init` parses the file itself
+/// and would keep the quotes.
 fn as_git_writes(value: &str) -> String {
     let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && !"#;\"\\".contains(c);
     if value.chars().all(is_plain) { value.to_owned() } else { quoted(value) }

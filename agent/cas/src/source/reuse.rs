@@ -12,7 +12,7 @@ use super::files::{put, quoted};
 use super::local::{PIN_SECTION, REFUSAL_SECTION};
 use crate::dir::Dir;
 
-/// Largest file of a job's `.git` that is read, in bytes.
+/// Maximum number of bytes that are read from a file in a job's `.git`.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 const BRANCHES: [&str; 2] = ["refs/heads/", "refs/remotes/origin/"];
@@ -33,7 +33,7 @@ const STALE: [(&str, &str); 12] = [
     ("logs/refs/remotes", "origin"),
 ];
 
-/// Whether `dest` holds a checkout of the repository at `url`. Blocks.
+/// Whether `dest` holds a checkout of the repository at `url`. This function blocks.
 pub fn is_checkout_of(dest: &Dir, url: &str) -> bool {
     let settings = read(dest, ".git/config");
     let mut urls = settings.lines().filter_map(|line| line.trim_start().strip_prefix("url = "));
@@ -41,12 +41,12 @@ pub fn is_checkout_of(dest: &Dir, url: &str) -> bool {
 }
 
 /// Removes the branches, the index and the per-checkout settings from the `.git` in `dest`. With
-/// `clean`, also removes the working tree and the submodules. `credentials` is part of the name of
-/// every credentials file. Blocks.
+/// `clean`, also removes the working tree and the submodules. `credentials` is a substring of every
+/// credentials file's name. This function blocks.
 ///
 /// # Errors
 ///
-/// An entry cannot be removed or written.
+/// Fails if an entry cannot be removed or written.
 pub fn reuse(
     dest: &Dir,
     clean: bool,
@@ -69,7 +69,7 @@ pub fn reuse(
     put(&git, "config", lasting_settings(&read(&git, "config"), credentials).as_bytes(), owner)
 }
 
-/// The text of a file, or an empty string if it cannot be read.
+/// Returns a file's text, or an empty string if the file cannot be read.
 pub(super) fn read(folder: &Dir, path: &str) -> String {
     let mut bytes = Vec::new();
     let file = folder.file(Path::new(path));
@@ -85,8 +85,8 @@ pub(super) fn packed_refs<'a>(lines: impl Iterator<Item = &'a str>) -> String {
     refs.iter().flat_map(|(name, object)| [*object, " ", *name, "\n"]).collect()
 }
 
-/// Drops the settings that belong to one checkout: its branches, credentials and sparseness, and
-/// the settings for local work.
+/// Drops the settings that belong to one checkout: its branches, credentials, sparse checkout, and
+/// the settings for unpushed work.
 fn lasting_settings(config: &str, credentials: &str) -> String {
     let mut section = "";
     let lasting = config.split_inclusive('\n').filter(|line| {

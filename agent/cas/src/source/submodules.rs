@@ -35,7 +35,8 @@ const LIST: &str = "submodules";
 const BRANCHES: &str = "refs/remotes/origin/";
 const DEFAULT: &str = "refs/remotes/origin/HEAD";
 
-/// More stay mere files; and what their list may take, bytes.
+/// Maximum number of submodules that are listed, and maximum size of the list. Further submodules
+/// remain plain files.
 const SUBMODULES_MAX: usize = 1_000;
 const LIST_BYTES_MAX: u64 = 8 << 20;
 
@@ -43,7 +44,9 @@ fn name_of(number: usize) -> String {
     format!("submodule-{number}")
 }
 
-/// The repository with its submodules. `files`: what the source holds. `memory`: as for [`history::take`].
+/// Adds the submodule list and the submodules' repositories to a repository tree. `files` is the
+/// content of the source snapshot, and `memory` is the pack cache's path, as for
+/// [`history::capture`].
 pub(super) fn add(
     store: &Store,
     (repository, files): (Digest, &Folder),
@@ -70,16 +73,18 @@ pub(super) fn add(
         let memory = PathBuf::from(format!("{}-{name:.16}", memory.display()));
         let mut own = match history::take(store, (&root, files), state, &of_each, &memory) {
             Ok(Some(own)) => tree::load(store, &own)?,
-            // The checkout says so, and the others are not to go without theirs.
+            // Skip a submodule that cannot be captured. The checkout reports it, and the other
+            // submodules are unaffected.
             Ok(None) | Err(SourceError::Git { .. }) => continue,
             Err(error) => return Err(error),
         };
-        // `git submodule update --remote` asks which branch is the default one.
+        // Record the default branch, which `git submodule update --remote` needs.
         if let Some((branch, tip)) = state.top.as_deref().and_then(default_branch) {
             for depth in &wanted.depths {
                 let name = depth.name();
                 own.insert(&format!("{name}/{DEFAULT}"), file(&format!("ref: {branch}\n"))?)?;
-                // Branches come only with all history. One that is elsewhere leads nowhere until it is fetched.
+                // A shallow history has no branches, so add the default branch if it is at this
+                // commit. Otherwise the ref stays dangling until it is fetched.
                 if depth.commits > 0 && tip.trim_ascii() == commit.as_bytes() {
                     own.insert(&format!("{name}/{branch}"), file(&format!("{commit}\n"))?)?;
                 }
@@ -91,7 +96,7 @@ pub(super) fn add(
     Ok(tree::save(store, &folder)?.root)
 }
 
-/// Its ref, and what git says where that is.
+/// Returns the ref of the remote's default branch, and that branch's commit as printed by Git.
 fn default_branch(top: &Path) -> Option<(String, Vec<u8>)> {
     let text = std::fs::read_to_string(GitDirs::of(top).common.join(DEFAULT)).ok()?;
     let branch = text.trim_end().strip_prefix("ref: ");
@@ -108,13 +113,16 @@ fn gather<'a>(state: &'a State, above: &str, level: u32, all: &mut Vec<(String, 
     }
 }
 
-/// Behind [`lay_out`]: makes repositories of the submodules that came along, as far as `head` wants them, and empties the
-/// folders of all others. `git submodule init` and `sync` tell them where they are from. Blocks. Returns the paths of
-/// those that are wanted, and came without their repositories.
+/// Creates repositories for the included submodules, down to the level that `head` requests, and
+/// empties the directories of all other submodules. Call it after [`write_git_dir`]. The remote
+/// URLs are set later by `git submodule init` and `git submodule sync`.
+///
+/// Returns the paths of requested submodules whose repositories were not included. This function
+/// blocks.
 ///
 /// # Errors
 ///
-/// As [`lay_out`].
+/// Same as [`write_git_dir`].
 pub fn lay_out_submodules(
     store: &Store,
     repository: &Digest,
@@ -137,7 +145,7 @@ pub fn lay_out_submodules(
         let [commit, level, path] = Vec::from_iter(line.splitn(3, ' '))[..] else {
             return Err(malformed("the submodule list is invalid"));
         };
-        // It lay in one that was emptied.
+        // The directory was inside a submodule that has been emptied.
         let Ok(folder) = dest.beneath(Path::new(&*os(path))) else { continue };
         let own = parts.directories.iter().find(|node| node.name == name_of(number));
         let is_wanted = level.parse().is_ok_and(|level: u32| level <= head.submodules);
@@ -156,7 +164,8 @@ pub fn lay_out_submodules(
                 };
                 lay_out(store, &own, &folder, &head, owner)?;
             }
-            // An earlier checkout made it, and this one is to clean nothing.
+            // Keep a repository from an earlier checkout, which still exists only if this checkout
+            // does not clean.
             None if folder.kind(".git".as_ref()).map_err(failed)?.is_some() => (),
             None => {
                 folder.clear().map_err(failed)?;

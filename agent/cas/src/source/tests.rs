@@ -1,3 +1,6 @@
+//! Tests which files a source snapshot contains, inside and outside Git, and when files are hashed
+//! again.
+
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::process::Command;
@@ -47,7 +50,8 @@ fn what_is_changed_or_deleted_shows_as_it_is_on_disk() {
     let before = source.snapshot();
     source.write("changed", "other");
     fs::remove_file(source.path("deleted")).unwrap();
-    // A folder that is now a link out of the tree: what was in it is gone.
+    // Replace a directory with a symbolic link out of the tree. Its files must disappear from the
+    // snapshot.
     fs::rename(source.path("d"), source.path("../d")).unwrap();
     symlink("../d", source.path("d")).unwrap();
     fs::remove_file(source.path("link")).unwrap();
@@ -74,7 +78,7 @@ fn executable_bits_count_before_and_after_they_are_staged() {
     let committed = source.snapshot();
     assert_eq!(committed.source.root, changed.source.root);
     assert!(!committed.source.dirty);
-    // Where the file system has no such bits, the index knows.
+    // If the file system has no executable bits, the mode comes from Git's index.
     source.run(&["config", "core.fileMode", "false"]);
     fs::set_permissions(source.path("run.sh"), fs::Permissions::from_mode(0o644)).unwrap();
     assert_eq!(source.snapshot().source.root, changed.source.root);
@@ -153,7 +157,7 @@ fn repositories_come_along_whatever_bytes_their_folders_have() {
     source.run(&["commit", "-q", "-m", "first"]);
     fs::write(inner.join("tracked"), "changed").unwrap();
     fs::write(inner.join("new"), "n").unwrap();
-    // As a source of its own, a folder of the repository.
+    // Snapshot a subdirectory of the repository as a source of its own.
     let memo = source.dir.path().join("memo");
     let part = source.describe(snapshot(&source.store, &inner, &memo).unwrap());
     assert_eq!(part.paths, ["new", "tracked"]);
@@ -227,7 +231,7 @@ fn only_what_changed_is_read_again() {
     assert_eq!(second.source.rehashed, 0);
     assert_eq!(second.source.root, first.source.root);
 
-    // Same size, same modification time: the time of the change tells.
+    // The size and modification time are unchanged, so only the ctime reveals the change.
     let path = source.path("d1/1");
     let time = fs::metadata(&path).unwrap().modified().unwrap();
     fs::write(&path, "X").unwrap();
@@ -236,13 +240,13 @@ fn only_what_changed_is_read_again() {
     let third = source.snapshot();
     assert_eq!(third.source.rehashed, 1);
     assert_ne!(third.source.root, first.source.root);
-    // It is younger than two seconds, so the next one reads it too.
+    // The file is less than two seconds old, so the next snapshot reads it again.
     assert_eq!(source.snapshot().source.rehashed, 1);
 }
 
 #[test]
 fn where_changes_need_not_show_in_times_all_is_read_again() {
-    // A write through a memory map leaves the times of a file in memory as they were.
+    // On tmpfs, a write through a memory map does not update the file's timestamps.
     let Ok(dir) = TempDir::new_in("/dev/shm") else {
         skip("shm", "/dev/shm is not writable");
         return;
@@ -328,7 +332,7 @@ struct Tree {
 
 struct Snapshot {
     source: Source,
-    /// `file`, `executable*`, `link -> target`, `empty/`.
+    /// Paths formatted as `file`, `executable*`, `link -> target` or `empty/`.
     paths: Vec<String>,
 }
 
@@ -364,7 +368,7 @@ impl Tree {
             .arg("-C")
             .arg(self.path("."))
             .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
-            // Or a newer git goes on writing when the command has ended.
+            // Otherwise a recent Git keeps writing in the background after the command exits.
             .args(["-c", "maintenance.auto=false"])
             .args(arguments)
             .env("GIT_CONFIG_GLOBAL", "/dev/null")
@@ -375,7 +379,7 @@ impl Tree {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Snapshots from here on are taken a while after the files were written.
+    /// Makes later snapshots treat the files as several seconds old.
     fn age(&mut self) {
         self.later = Duration::from_secs(3);
     }

@@ -1,12 +1,23 @@
-//! Blobs that are written under their own names at once, in a store that is not durable. A rename between folders takes a
-//! lock of the whole file system, and a fifth of what a small blob costs.
+//! A fast path that writes small blobs directly under their final names, in a store that is not
+//! durable. It avoids the rename from `tmp/`, which takes a lock on the whole file system and
+//! accounts for a fifth of the cost of a small blob.
 //!
-//! 1. Only what the index knows to be absent, and only where no file has that name.
-//! 2. The writer has the blob's folder to itself until the file is whole and in the index, or gone again.
-//! 3. Who opens or links a blob's file without hashing it shares that folder meanwhile.
+//! # Rules
 //!
-//! Attacked. *Killed*: the file is short, as it may be after a power cut, and goes at its first use. *Evicted and put again
-//! behind a reader's look*: by 3 the reader finds no file, or a whole one. *Disk full*: the long way makes room, or says so.
+//! 1. A blob is written directly only if the index shows it as absent and no file has its name.
+//! 2. The writer holds the shard's exclusive lock until the file is complete and indexed, or has
+//!    been removed again.
+//! 3. A reader that opens or links a blob's file without hashing it holds the shard's shared lock
+//!    while doing so.
+//!
+//! # Failure cases
+//!
+//! - The writer is killed: the file is truncated, as it can be after a power failure, and is
+//!   removed at its first use.
+//! - The blob is evicted and written again after a reader's lookup: by rule 3, the reader finds
+//!   either no file or a complete file.
+//! - The disk is full: the write falls back to the normal path, which frees space or reports the
+//!   error.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -22,16 +33,19 @@ use super::index::Known;
 use super::write::{BLOB_MODE, finish};
 use super::{Store, StoreError, scan};
 
-/// A larger blob would keep readers of its folder waiting, and gain nothing, bytes.
+/// Maximum size of a directly written blob. A larger blob would block its shard's readers for no
+/// measurable gain.
 const DIRECT_BYTES_MAX: usize = 1 << 20;
 
 impl Store {
-    /// See 3. Not in a durable store, where it would wait for others' syncs in vain.
+    /// Takes the shard's shared lock, which excludes direct writers. A durable store has no direct
+    /// writes and skips the lock, to avoid waiting for other threads' syncs.
     pub(super) fn no_writer(&self, digest: &Digest) -> Option<RwLockReadGuard<'_, ()>> {
         (!self.is_durable()).then(|| self.0.shared.put_into(digest.hash[0]))
     }
 
-    /// Puts a blob that was hashed. [`Store::evict_if_full`] follows the last of a batch: it may look at every blob.
+    /// Stores one already hashed blob without checking the size limit. Call
+    /// [`Store::evict_if_full`] once after the whole batch, because eviction may scan every blob.
     pub(crate) fn put_one_of_batch(
         &self,
         function: DigestFunction,
@@ -48,7 +62,8 @@ impl Store {
         scan::evict_if_full(&self.0.shared);
     }
 
-    /// False where it is not done: the blob has to go through `tmp/`.
+    /// Tries to write a blob directly. Returns false if the caller must write the blob through
+    /// `tmp/` instead.
     pub(super) fn put_directly(
         &self,
         function: DigestFunction,
@@ -132,7 +147,7 @@ mod tests {
                 }
             });
             while !writer.is_finished() {
-                // As one who was told a moment ago that it is there.
+                // Simulate a reader whose lookup found the blob a moment ago.
                 let file = store.open_file(Blake3, &digest, Known::Present).unwrap();
                 let read = file.map(|mut it| it.read_to_end(&mut Vec::new()).unwrap());
                 assert!(read.is_none_or(|it| it == bytes.len()), "{read:?} bytes");

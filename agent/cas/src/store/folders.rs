@@ -1,4 +1,5 @@
-//! The store's two folders, open. People clear caches while they are used: then they are made anew.
+//! Open handles on the store's `blobs/` and `tmp/` directories. The directories are recreated if a
+//! user deletes the cache while it is in use.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -27,7 +28,7 @@ impl Folders {
         Ok(Self { blobs: open(blobs)?, tmp: open(tmp)? })
     }
 
-    /// Paths of blobs are relative to it.
+    /// The `blobs/` directory, to which blob paths are relative.
     pub(super) fn blobs(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.blobs.read())
     }
@@ -38,7 +39,8 @@ impl Folders {
 }
 
 impl Shared {
-    /// Makes something right in one of the two. The folder that the store lies in is its owner's, and is not made.
+    /// Runs `make`, which creates an entry directly in `blobs/` or `tmp/`. If the directory has
+    /// been deleted, recreates it and retries. The parent of the store's root is never created.
     pub(super) fn in_folders<T>(&self, make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
         match make() {
             Err(Errno::ENOENT) => {
@@ -67,7 +69,8 @@ impl Shared {
         }
     }
 
-    /// Makes the folder that a blob's path lies in, and those above it that are missing: how many.
+    /// Creates the missing parent directories of a blob's path, and returns how many levels it
+    /// created.
     pub(super) fn make_folders(&self, path: &str) -> Result<usize, Errno> {
         let Some((folder, _)) = path.rsplit_once('/') else { return Ok(0) };
         let make = || match mkdirat(self.folders.blobs(), folder, Mode::S_IRWXU) {
@@ -84,19 +87,22 @@ impl Shared {
     }
 }
 
-/// The first folder for blobs of the store in `dir` that this user may not write. Blocks.
+/// Returns the first blob directory of the store in `dir` that this user cannot write to. This
+/// function blocks.
 pub fn closed_folder(dir: &Path) -> Option<PathBuf> {
     first_below(&dir.join("blobs"), 0, &|it| {
         faccessat(AT_FDCWD, it, AccessFlags::W_OK, AtFlags::AT_EACCESS) == Err(Errno::EACCES)
     })
 }
 
-/// Of the folders of a store, without looking at its blobs. `depth`: of this one, below a project's.
+/// Finds the first store directory that matches `predicate`, without listing any blobs. `depth` is
+/// the depth of `directory`, not counting the `@PROJECT` level.
 fn first_below(folder: &Path, depth: u8, is_it: &dyn Fn(&Path) -> bool) -> Option<PathBuf> {
     if is_it(folder) {
         return Some(folder.to_owned());
     }
-    // `@PROJECT/FUNCTION/AB`, or without the first.
+    // Stop at the shard directories. The layout is `@PROJECT/FUNCTION/AB`, and `@PROJECT` is
+    // optional.
     if depth == 2 {
         return None;
     }

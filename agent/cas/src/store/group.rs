@@ -1,4 +1,4 @@
-//! Small blobs of several callers behind one sync.
+//! Group commit for small blobs: concurrent writers share one disk sync.
 
 use std::collections::VecDeque;
 
@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 
 use super::{Store, StoreError};
 
-/// Most callers whose blobs share one sync.
+/// Maximum number of writers that share one sync.
 const CALLERS_MAX: usize = 256;
 
-/// Blobs of one caller, and where the answer goes.
+/// One writer's blobs, and the channel for the result.
 #[derive(Debug)]
 struct Waiting {
     space: Space,
@@ -21,24 +21,25 @@ struct Waiting {
     done: oneshot::Sender<Result<(), StoreError>>,
 }
 
-/// Callers that wait for the next sync. Bounded by how many there are.
+/// The writers that are waiting for the next sync. The queue has at most one entry per caller.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     waiting: VecDeque<Waiting>,
-    /// Somebody puts, and takes who came meanwhile before he stops.
+    /// Whether a commit task is running. The task drains the queue before it stops.
     active: bool,
 }
 
 impl Store {
-    /// As [`Store::put_hashed`], off the caller's thread. What comes while the disk is
-    /// busy shares the next sync.
+    /// Like [`Store::put_hashed`], but runs on a blocking thread. Writes that arrive while the disk
+    /// is busy share the next sync.
     pub(crate) async fn put_grouped(
         &self,
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
     ) -> Result<(), StoreError> {
         if self.2 == super::Use::OnTrial {
-            // What others put is not on trial.
+            // Provisional writes are not grouped, because the group's other blobs must not become
+            // provisional.
             let store = self.clone();
             return off_thread(move || store.put_hashed(function, &blobs)).await;
         }
@@ -50,18 +51,18 @@ impl Store {
         };
         if first {
             let store = self.clone();
-            // Not waited for: it goes on with what others want when this caller has its
-            // answer. Dropping its sender tells of a panic.
+            // Detach the task, which keeps serving other writers after this caller has its result.
+            // If the task panics, the dropped senders notify the writers.
             drop(tokio::task::spawn_blocking(move || store.put_waiting()));
         }
         match answer.await {
             Ok(answer) => answer,
-            // Whoever put for all panicked, or the runtime is going down.
+            // The commit task panicked, or the runtime is shutting down.
             Err(_) => off_thread(|| panic!("the put of several callers' blobs panicked")).await,
         }
     }
 
-    /// Puts until nobody waits.
+    /// Commits batches until the queue is empty.
     fn put_waiting(&self) {
         let _rest = Rest(self);
         loop {
@@ -84,20 +85,21 @@ impl Store {
             let blobs = batch.iter().flat_map(|one| &one.blobs);
             if self.of(batch[0].space).put_hashed(batch[0].function, blobs).is_ok() {
                 for one in batch {
-                    // Who does not wait any more does not want to know.
+                    // Ignore a closed channel, which means that the caller has stopped waiting.
                     let _ = one.done.send(Ok(()));
                 }
                 return;
             }
         }
-        // Alone, so that each one hears of its own failure.
+        // Write each caller's blobs separately, so that each caller gets its own error.
         for one in batch {
             let _ = one.done.send(self.of(one.space).put_hashed(one.function, &one.blobs));
         }
     }
 }
 
-/// After a panic nobody puts any more: the next caller does, and who waited is told.
+/// Resets the group if the commit task panics. The waiting writers are notified, and the next
+/// writer starts a new task.
 struct Rest<'a>(&'a Store);
 
 impl Drop for Rest<'_> {
@@ -127,7 +129,7 @@ mod tests {
         for number in 0..40_u8 {
             let store = store.of(Space::from_number(u64::from(number % 3)));
             callers.spawn(async move {
-                // Some put the same.
+                // Some callers write identical blobs.
                 let bytes = Bytes::from(vec![number % 30; 100]);
                 let digest = digest_of(FUNCTION, &bytes);
                 store.put_grouped(FUNCTION, vec![(digest, bytes.clone())]).await.unwrap();
@@ -137,7 +139,7 @@ mod tests {
         while let Some(ended) = callers.join_next().await {
             ended.unwrap();
         }
-        // Who put for all stops a moment after the last answer.
+        // The commit task stops shortly after sending the last result.
         let stopped = async {
             while store.0.shared.group.lock().active {
                 tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! What the store knows of its blobs without asking the disk.
+//! The in-memory index of the local store: each blob's size, last use, verification state and pins.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use steading_base::since_epoch;
 use steading_model::{Digest, DigestFunction, Space};
 
-/// Names a blob file: the size is not part of it, because a verified hash has one size.
+/// Identifies a blob's file. The size is not part of the key, because a verified hash determines
+/// the size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key {
     pub(super) space: Space,
@@ -16,13 +17,13 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// The empty blob is everybody's, so that a space takes nothing to begin.
+    /// All namespaces share the empty blob, so that a new namespace needs no setup.
     pub(super) fn new(space: Space, function: DigestFunction, digest: &Digest) -> Self {
         let space = if digest.size == 0 { Space::UNDIVIDED } else { space };
         Self { space, function, hash: digest.hash }
     }
 
-    /// The blob's file, relative to `blobs/`.
+    /// Returns the path of the blob's file, relative to `blobs/`.
     pub(super) fn path(&self, size: u64) -> String {
         use std::fmt::Write as _;
         let hex = Digest { hash: self.hash, size }.hash_hex();
@@ -35,49 +36,53 @@ impl Key {
     }
 }
 
-/// What a file takes of the disk at least, bytes: its share of the inodes, of which ext4
-/// makes one for so many bytes.
+/// Minimum disk usage accounted per file. By default, ext4 allocates one inode for this many bytes
+/// of disk.
 const FILE_BYTES_MIN: u64 = 16 << 10;
 
-/// Files take whole blocks of the disk, bytes.
+/// File sizes are rounded up to a multiple of this block size.
 const BLOCK_BYTES: u64 = 4096;
 
-/// A blob that was not used for so long is hashed again, microseconds: by then it may come from the disk and not
-/// from memory, and a disk's rot changes no date.
+/// A blob that has been unused for this many microseconds is hashed again. By then its content may
+/// come from the disk instead of the page cache, and bit rot does not change timestamps.
 const UNUSED_US_MAX: u64 = 3_600_000_000;
 
-/// About 70 bytes a blob with its key: a million blobs cost less than 160 MiB.
+/// The index entry of one blob. An entry takes about 70 bytes with its key, so a million blobs need
+/// less than 160 MiB.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Meta {
     pub(super) size: u64,
-    /// Microseconds since the Unix epoch; zero: not used since the store was opened,
-    /// the file's access time knows more.
+    /// Time of last use, in microseconds since the Unix epoch. Zero means unused since the store
+    /// was opened, in which case the file's access time applies.
     pub(super) used: u64,
-    /// Has a second, executable file, made since the store was opened.
+    /// The state of the blob's executable copy, if one was created since the store was opened.
     pub(super) twin: Option<Twin>,
-    /// Its content was seen to be right since the store was opened, and since it last lay unused for long.
+    /// Whether the content has been verified since the store was opened and since the blob's last
+    /// long idle period.
     pub(super) checked: bool,
-    /// CRC-32C of that content, where it was read so: enough to tell rot, and cheaper than its digest.
+    /// The CRC-32C of the verified content, if computed. It detects bit rot more cheaply than the
+    /// digest.
     pub(super) sum: Option<NonZeroU32>,
-    /// Nobody wants it but who put it on trial.
+    /// Whether the blob has been accessed only through provisional handles.
     pub(super) on_trial: bool,
-    /// Goes when nobody needs it any more, if it is on trial still.
+    /// Whether the blob was rolled back. If it is still provisional, it is removed once it is
+    /// unpinned.
     pub(super) condemned: bool,
 }
 
-/// The executable file of a blob, which is never hashed.
+/// The state of a blob's executable copy, which is never hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Twin {
     Believed,
-    /// It lay unused for long, and is made anew where it is wanted.
+    /// The copy has been unused for a long time, and is recreated when it is next needed.
     Stale,
 }
 
 impl Meta {
-    /// What its files take of the disk, bytes.
+    /// Returns the disk usage of the blob's files, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         let file = match self.size {
-            // Always there, so it does not count.
+            // The empty blob always exists and is not counted.
             0 => 0,
             size => size.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES).max(FILE_BYTES_MIN),
         };
@@ -85,14 +90,15 @@ impl Meta {
     }
 }
 
-/// What a look at the index says.
+/// The result of an index lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Known {
-    /// There, and its content is right.
+    /// The blob exists and has been verified.
     Present,
-    /// Not there.
+    /// The blob does not exist.
     Absent,
-    /// Not looked at since the store was opened, or for long: the disk knows.
+    /// The disk must be checked, because the blob has not been verified since startup or since a
+    /// long idle period.
     Unknown,
 }
 
@@ -101,7 +107,7 @@ pub(super) struct Index {
     blobs: HashMap<Key, Meta>,
     pins: HashMap<Key, u32>,
     bytes: u64,
-    /// The scan of the disk is through.
+    /// Whether the startup scan has finished.
     pub(super) complete: bool,
 }
 
@@ -115,7 +121,7 @@ impl Index {
                 meta.used = meta.used.max(now);
                 if meta.checked { Known::Present } else { Known::Unknown }
             }
-            // The hash of a blob that has another size: such a blob cannot exist.
+            // The hash belongs to a blob of a different size, so the requested blob cannot exist.
             Some(_) => Known::Absent,
             None if self.complete => Known::Absent,
             None => Known::Unknown,
@@ -123,7 +129,7 @@ impl Index {
     }
 
     pub(super) fn insert(&mut self, key: Key, mut meta: Meta) {
-        // A new file for the same content leaves the second one as it is.
+        // Rewriting a blob does not affect its executable copy.
         if let Some(old) = self.blobs.get(&key) {
             meta.twin = meta.twin.or(old.twin);
             meta.on_trial &= old.on_trial;
@@ -135,14 +141,14 @@ impl Index {
         }
     }
 
-    /// As the scan found it: what is known already is newer.
+    /// Adds a blob that the startup scan found. An existing entry is more recent and is kept.
     pub(super) fn found(&mut self, key: Key, size: u64) {
         if !self.blobs.contains_key(&key) {
             self.insert(key, Meta { size, ..Meta::default() });
         }
     }
 
-    /// Notes that the blob's content is right. False: it went away meanwhile.
+    /// Marks a blob as verified. Returns false if the blob has been removed in the meantime.
     pub(super) fn set_checked(&mut self, key: Key, size: u64, now: u64) -> bool {
         match self.blobs.get_mut(&key) {
             Some(meta) => meta.checked = true,
@@ -180,7 +186,7 @@ impl Index {
         self.blobs.get(key).copied()
     }
 
-    /// Whether some blob of this size may be there. Looks at all of them.
+    /// Whether a blob of this size might exist. This scans the whole index.
     pub(super) fn may_have(&self, size: u64) -> bool {
         !self.complete || self.blobs.values().any(|meta| meta.size == size)
     }
@@ -189,7 +195,7 @@ impl Index {
         *self.pins.entry(key).or_insert(0) += 1;
     }
 
-    /// Whether it is to go now.
+    /// Releases one pin. Returns whether the blob must now be removed because it was rolled back.
     pub(super) fn unpin(&mut self, key: &Key) -> bool {
         if let Some(count) = self.pins.get_mut(key) {
             *count -= 1;
@@ -230,15 +236,15 @@ impl Index {
         self.blobs.iter().map(digest).collect()
     }
 
-    /// What may go, in no order.
+    /// Lists the eviction candidates in arbitrary order.
     pub(super) fn unpinned(&self) -> Vec<(Key, Meta)> {
         let free = |(key, _): &(&Key, &Meta)| !self.pins.contains_key(*key);
         self.blobs.iter().filter(free).map(|(key, meta)| (*key, *meta)).collect()
     }
 }
 
-/// Gives out times of use: microseconds since the Unix epoch, each larger than the
-/// one before, so that two uses have an order even within a microsecond.
+/// Generates strictly increasing timestamps in microseconds since the Unix epoch, so that uses
+/// within the same microsecond are still ordered.
 #[derive(Debug, Default)]
 pub(super) struct UseClock(AtomicU64);
 

@@ -1,16 +1,19 @@
-//! Blobs by digest on the local disk.
+//! The local blob store, which keeps blobs on disk by digest.
 //!
-//! One plain file per blob, `blobs/@PROJECT/FUNCTION/AB/HASH-SIZE`, mode 0444, dated
-//! 2000-01-01, so that hard links of it can stand in read-only trees; executables
-//! get a second file, `HASH-SIZE.x`, mode 0555, when such a tree first wants one.
-//! Files arrive by rename from `tmp/`, so a process that is killed leaves nothing
-//! but rubbish there, which the next start sweeps out; but see [`direct`].
+//! Each blob is one regular file, `blobs/@PROJECT/FUNCTION/AB/HASH-SIZE`. The file has mode 0444
+//! and the fixed date 2000-01-01, so that it can be hard-linked into read-only trees. When such a
+//! tree first needs the blob as an executable, the store creates a copy named `HASH-SIZE.x` with
+//! mode 0555.
 //!
-//! A handle sees one [`Space`]; all of them share one bound and one index. The undivided one, which
-//! [`Store::open`] gives, has no `@PROJECT` in its paths.
+//! Files are written in `tmp/` and then renamed. A killed process therefore leaves partial files
+//! only in `tmp/`, which the next start empties. [`direct_write`] describes the one exception.
 //!
-//! The folder belongs to one process at a time: whoever owns the data directory
-//! holds its lock.
+//! Each handle sees one cache namespace ([`Space`]). All namespaces share one size limit and one
+//! index. [`Store::open`] returns a handle for the default namespace, whose paths have no
+//! `@PROJECT` component.
+//!
+//! Only one process may use the store's directory at a time. The owner of the data directory holds
+//! the lock that ensures this.
 
 mod direct;
 mod folders;
@@ -43,20 +46,20 @@ pub use write::hash_reader;
 pub(crate) use write::{FIXED_TIME_S, is_full};
 pub use writer::BlobWriter;
 
-/// How much an eviction leaves, in hundredths of the bound: it makes room for more
-/// than one blob, or every put would evict.
+/// Eviction shrinks the store to this percentage of its size limit. The headroom keeps every write
+/// from triggering another eviction.
 const EVICT_TO_PERCENT: u64 = 90;
 
-/// A blob's access time on disk is renewed when it is older than this many seconds:
-/// it orders evictions after a restart, for which a day is fine enough.
+/// A blob's access time on disk is updated only if it is older than this many seconds. The access
+/// time orders eviction after a restart, for which a resolution of one day is enough.
 const ACCESS_SAVE_S: i64 = 24 * 3600;
 
-/// How long an eviction that could not make enough room stands for the next ones, where
-/// what must stay is found out by reading all of it. Nobody is warned more often either.
+/// Delay before eviction is retried after it failed to free enough space. The delay applies to
+/// stores with GC roots, which are expensive to list. It also rate-limits the warning.
 const EVICT_PAUSE: Duration = Duration::from_secs(10);
 
-/// Lists the blobs that must stay, whenever others are to go. None: nobody can tell now,
-/// and nothing goes.
+/// Lists the blobs that must not be evicted. It is called for each eviction. Returning `None` means
+/// that the roots are currently unknown, and nothing is evicted.
 pub type Named = Box<dyn Fn() -> Option<Vec<(Space, DigestFunction, Digest)>> + Send + Sync>;
 
 struct Bound {
@@ -70,42 +73,42 @@ impl std::fmt::Debug for Bound {
     }
 }
 
-/// How a store is kept.
+/// Options for opening a [`Store`].
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
-    /// What the blobs may take on disk, bytes. Pinned blobs may exceed it.
+    /// Size limit of the blobs on disk. Pinned blobs may exceed the limit.
     pub bytes_max: u64,
-    /// Sync a blob's bytes and its name before the put is acknowledged.
+    /// Whether to sync a blob's content and directory entry before a write returns.
     pub durable: bool,
 }
 
-/// Why the store could not do it.
+/// An error from the local blob store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(transparent)]
     Io(#[from] FileError),
-    /// The sender's mistake.
+    /// The uploaded data does not match its digest.
     #[error("digest mismatch: expected `{expected}`, found `{actual}`")]
     Mismatch { expected: Digest, actual: Digest },
-    /// The sender's mistake.
+    /// The uploaded data is longer than its digest declares.
     #[error("the data is longer than the {size} bytes that its digest declares")]
     TooLong { size: u64 },
-    /// The file's fault: somebody writes to it.
+    /// Another process modified the file while it was being read.
     #[error("`{path}` changed while it was being read; try again when nothing is writing to it")]
     Changing { path: PathBuf },
 }
 
-/// A content-addressed store. Clones share it.
+/// A handle on the local content-addressed store. Clones share the same store.
 #[derive(Clone, Debug)]
 pub struct Store(Arc<Inner>, Option<Arc<Kept>>, Use, Space);
 
-/// What it means for a blob to go through a handle.
+/// How accesses through a handle affect a blob's retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Use {
     Wanted,
-    /// See [`Store::on_trial`].
+    /// See [`Store::provisional`].
     OnTrial,
-    /// Another machine reads it, which keeps it here no longer.
+    /// Reads do not count as uses for eviction. This is for blobs served to other machines.
     Lent,
 }
 
@@ -122,19 +125,19 @@ struct Shared {
     tmp_last: AtomicU64,
     options: StoreOptions,
     index: Mutex<Index>,
-    /// Bytes in `tmp/` of blobs that come in pieces.
+    /// Bytes in `tmp/` that belong to streamed blobs still being written.
     arriving: AtomicU64,
-    /// See [`Store::leave_free`].
+    /// See [`Store::reserve_free_space`].
     left_free: AtomicU64,
-    /// One for each folder of blobs, by the first byte of their hashes. Shared by whoever
-    /// puts a file in place and tells the index, or opens one; alone for whoever removes one from both, or writes one there.
+    /// One lock per shard directory, indexed by the first byte of the hash. A read lock is held to
+    /// rename a file into the shard and index it, or to open a file. A write lock is held to remove
+    /// a blob from the disk and the index, or to write a file directly in the shard.
     places: [RwLock<()>; 256],
-    /// Who waits for the next sync.
+    /// The writers that are waiting for the next group commit.
     group: Mutex<group::Group>,
-    /// Set where the bound came after the opening.
+    /// The size limit and GC roots, if they were set after the store was opened.
     bound: OnceLock<Bound>,
-    /// One eviction at a time; until when the next one would find no more to remove than
-    /// the last.
+    /// Serializes evictions. Holds the time until which another eviction is assumed to be futile.
     evicting: Mutex<Option<Instant>>,
     clock: UseClock,
     stop: AtomicBool,
@@ -144,7 +147,8 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         let handle = self.scan.lock().take();
-        // The scan may be the last to let go, of what it asked for named blobs.
+        // Do not join the scan thread from itself. It can drop the last handle, through the
+        // callback that lists the GC roots.
         let this = std::thread::current().id();
         if let Some(handle) = handle.filter(|handle| handle.thread().id() != this) {
             handle.thread().unpark();
@@ -154,15 +158,15 @@ impl Drop for Inner {
 }
 
 impl Store {
-    /// Opens the store in this folder, or makes it. What it holds is listed in the
-    /// background: it answers from the disk until that is through.
+    /// Opens the store in `dir`, creating it if necessary. A background thread indexes the existing
+    /// blobs, and lookups check the disk until that scan completes.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] where the folder cannot be made or read.
+    /// [`StoreError::Io`] if the directory cannot be created or read.
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Self, StoreError> {
         make_dir(dir)?;
-        // It may have been made by others, for all to enter.
+        // The directory may already have existed with broader permissions.
         fs::set_permissions(dir, fs::Permissions::from_mode(0o700))
             .map_err(|source| io_error("restrict the permissions of", dir, source))?;
         let (blobs, tmp) = (dir.join("blobs"), dir.join("tmp"));
@@ -203,12 +207,12 @@ impl Store {
         Ok(store)
     }
 
-    /// The same store, as far as it is this space's. Costs nothing.
+    /// Returns a handle for the cache namespace `space`. This call is cheap.
     pub fn of(&self, space: Space) -> Self {
         Self(Arc::clone(&self.0), self.1.clone(), self.2, space)
     }
 
-    /// Whose blobs this handle sees.
+    /// The cache namespace of this handle.
     pub fn space(&self) -> Space {
         self.3
     }
@@ -217,27 +221,28 @@ impl Store {
         Key::new(self.3, function, digest)
     }
 
-    /// The blob's file, relative to `blobs/`.
+    /// Returns the path of a blob's file, relative to `blobs/`.
     fn blob_path(&self, function: DigestFunction, digest: &Digest) -> String {
         self.key(function, digest).path(digest.size)
     }
 
-    /// The folder that it was opened in.
+    /// The store's root directory.
     pub fn dir(&self) -> &Path {
         &self.0.shared.root
     }
 
-    /// Whether puts are synced.
+    /// Whether writes are synced to disk.
     pub fn is_durable(&self) -> bool {
         self.0.shared.options.durable
     }
 
-    /// What it may hold, bytes: a larger blob would not stay.
+    /// The store's size limit in bytes. A larger blob would be evicted immediately.
     pub fn bytes_max(&self) -> u64 {
         self.0.shared.bytes_max()
     }
 
-    /// Waits until the list of blobs is complete. For tests and for whoever asks for sizes.
+    /// Waits until the startup scan has indexed all blobs. Tests and size reports need a complete
+    /// index.
     pub fn wait_scanned(&self) {
         let handle = self.0.scan.lock().take();
         if let Some(handle) = handle {
@@ -246,33 +251,34 @@ impl Store {
         }
     }
 
-    /// The blobs of all spaces, in no order. Waits for the scan.
+    /// Lists the blobs of all namespaces in arbitrary order, after waiting for the startup scan.
     pub fn list(&self) -> Vec<(Space, DigestFunction, Digest)> {
         self.wait_scanned();
         self.0.shared.index().digests()
     }
 
-    /// What the blobs take of the disk, bytes, as far as listed, with those on their way.
+    /// Returns the disk usage in bytes of the blobs indexed so far and of writes in progress.
     pub fn bytes(&self) -> u64 {
         self.0.shared.bytes()
     }
 
-    /// What a blob of this size counts there.
+    /// Returns the disk usage that the store accounts for a blob of `size` bytes.
     pub fn bytes_for(size: u64) -> u64 {
         index::Meta { size, ..<_>::default() }.bytes()
     }
 
-    /// How many blobs there are, as far as listed.
+    /// Returns the number of blobs indexed so far.
     pub fn len(&self) -> usize {
         self.0.shared.index().len()
     }
 
-    /// Never: the empty blob is always there.
+    /// Always false, because the store always contains the empty blob.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// Keeps these blobs, which need not be there yet, from eviction while the guard lives.
+    /// Protects blobs from eviction until the returned guard is dropped. The blobs do not have to
+    /// exist yet.
     pub fn pin(&self, function: DigestFunction, digests: &[Digest]) -> Pin {
         let keys: HashSet<Key> = digests.iter().map(|digest| self.key(function, digest)).collect();
         let shared = Arc::clone(&self.0.shared);
@@ -282,15 +288,16 @@ impl Store {
         Pin { _kept: Kept { shared, keys: Mutex::new(keys), unsynced: false } }
     }
 
-    /// The same store, but what is put or asked for through this handle or its clones is kept
-    /// from eviction while one of them lives: for what comes in pieces and is needed as a whole.
+    /// Returns a handle that pins every blob written or looked up through it, until the handle and
+    /// all of its clones are dropped. Use it for a set of blobs that arrives gradually and is
+    /// needed as a whole.
     pub fn keeping(&self) -> Self {
         self.kept(false)
     }
 
-    /// As [`Store::keeping`], but large files that are put this way are as safe as those that `cp`
-    /// writes: a power cut may take them in the half minute that follows, and then they are missing.
-    /// For whoever runs jobs on their own machine, and waits for them.
+    /// Like [`Store::pinning`], but large files are not synced to disk. As with `cp`, a power
+    /// failure within about 30 seconds may lose them, and they are then reported as missing. This
+    /// is for local runs, where the user is waiting for the result.
     pub fn keeping_unsynced(&self) -> Self {
         self.kept(true)
     }
@@ -305,8 +312,8 @@ impl Store {
         )
     }
 
-    /// The same store, but what is put through this handle and asked for through no other one may be
-    /// taken back: see [`Store::take_back`].
+    /// Returns a handle whose writes are provisional. [`Store::roll_back`] can remove a provisional
+    /// blob, unless the blob has been used through a regular handle.
     pub fn on_trial(&self) -> Self {
         Self(Arc::clone(&self.0), self.1.clone(), Use::OnTrial, self.3)
     }
@@ -315,7 +322,8 @@ impl Store {
         Self(Arc::clone(&self.0), None, Use::Lent, self.3)
     }
 
-    /// The blob is put or asked for.
+    /// Records a write or lookup of a blob: makes a provisional blob permanent, or pins the blob,
+    /// depending on the kind of handle.
     fn keep(&self, key: Key, index: &mut Index) {
         if self.2 == Use::Wanted {
             index.set_wanted(&key);
@@ -327,34 +335,37 @@ impl Store {
         }
     }
 
-    /// From now on the blobs may take `bytes_max` on disk, beyond which the least recently
-    /// used go, but none that `named` lists: for a store that holds the only copy, and was
-    /// opened without a bound, because nobody could tell yet what must stay. Once.
+    /// Sets the size limit of a store that holds the only copy of its blobs. Above `bytes_max`, the
+    /// least recently used blobs are evicted, except for the blobs that `gc_roots` lists. Such a
+    /// store is opened without a limit, because the roots are not yet known at that time. Call this
+    /// at most once.
     ///
-    /// A blob that is to be named must be pinned, or have been put or asked for after
-    /// that pin, until it is: what was used since an eviction began stays.
+    /// Until a blob appears in `gc_roots`, the caller must keep it pinned, or must have written or
+    /// looked it up after pinning. Eviction spares every blob that was used after the eviction
+    /// began.
     pub fn bound(&self, bytes_max: u64, named: Named) {
         let first = self.0.shared.bound.set(Bound { bytes_max, named });
         assert!(first.is_ok(), "a store is bounded once");
         self.evict();
     }
 
-    /// From now on the disk counts as full where a blob would leave less than so many bytes of it; a large one, twice as many, so
-    /// that results can still be told. For who has more to write than blobs.
+    /// Treats the disk as full if a write would leave less than `bytes` free. Large blobs must
+    /// leave twice as much, so that results can still be stored. This is for processes that also
+    /// write other data to the disk.
     pub fn leave_free(&self, bytes: u64) {
         self.0.shared.left_free.store(bytes, Ordering::Relaxed);
     }
 
-    /// Removes least recently used blobs until nine tenths of the bound are left, if
-    /// the bound is exceeded. Puts do so by themselves, but pause for a while behind an
-    /// eviction that found too little to remove.
+    /// If the store exceeds its size limit, evicts the least recently used blobs down to 90% of the
+    /// limit. Writes trigger eviction automatically, but back off after an eviction that freed too
+    /// little.
     pub fn evict(&self) {
         *self.0.shared.evicting.lock() = None;
         scan::evict(&self.0.shared);
     }
 
-    /// Removes least recently used blobs that take so many bytes together, as far as there are
-    /// any that may go. For a store that nobody else relies on.
+    /// Evicts the least recently used unpinned blobs until `bytes` have been freed or none remain.
+    /// This does nothing for a store with GC roots.
     pub fn make_room(&self, bytes: u64) {
         let shared = &self.0.shared;
         if shared.bound.get().is_none() {
@@ -364,19 +375,19 @@ impl Store {
     }
 }
 
-/// Keeps blobs in the store.
+/// A guard that protects blobs from eviction.
 #[derive(Debug)]
 #[must_use = "blobs are kept while this lives"]
 pub struct Pin {
     _kept: Kept,
 }
 
-/// Blobs that are kept: those of a [`Pin`], or what went through a handle that keeps it. Its lock is taken after the index's.
+/// The blobs pinned by a [`Pin`] or by a pinning handle. Lock the index before locking `keys`.
 #[derive(Debug)]
 struct Kept {
     shared: Arc<Shared>,
     keys: Mutex<HashSet<Key>>,
-    /// See [`Store::keeping_unsynced`].
+    /// See [`Store::pinning_unsynced`].
     unsynced: bool,
 }
 
@@ -394,11 +405,12 @@ impl Drop for Kept {
 
 impl Shared {
     fn index(&self) -> MutexGuard<'_, Index> {
-        // Nothing that holds it can leave it half changed.
+        // No holder of this lock can leave the index partly updated.
         self.index.lock()
     }
 
-    /// See `places`. Whoever puts into several folders asks for them in order.
+    /// Takes a shard's read lock; see `shard_locks`. A caller that locks several shards must lock
+    /// them in ascending order.
     fn put_into(&self, folder: u8) -> RwLockReadGuard<'_, ()> {
         self.places[usize::from(folder)].read()
     }
@@ -407,7 +419,7 @@ impl Shared {
         self.places[usize::from(folder)].write()
     }
 
-    /// Removes those of these that are to go and that nobody needs.
+    /// Removes the blobs among `keys` that were rolled back and are no longer pinned.
     fn remove_condemned(&self, keys: &[Key]) {
         for key in keys {
             let _place = self.remove_from(key.hash[0]);
@@ -419,7 +431,7 @@ impl Shared {
         }
     }
 
-    /// Whether all that it has can be had elsewhere, or made again.
+    /// Whether the store is only a cache, whose blobs can all be fetched or produced again.
     fn is_copy(&self) -> bool {
         let StoreOptions { bytes_max, durable } = self.options;
         !durable && bytes_max < u64::MAX && self.bound.get().is_none()
@@ -429,17 +441,17 @@ impl Shared {
         self.arriving.load(Ordering::Relaxed)
     }
 
-    /// What the blobs take of the disk, bytes, with those on their way.
+    /// Returns the disk usage in bytes of the indexed blobs and of writes in progress.
     fn bytes(&self) -> u64 {
         self.index().bytes() + self.arriving()
     }
 
-    /// What the blobs may take on disk now, bytes.
+    /// Returns the current size limit in bytes.
     fn bytes_max(&self) -> u64 {
         self.bound.get().map_or(self.options.bytes_max, |bound| bound.bytes_max)
     }
 
-    /// For messages.
+    /// Returns a blob's full path, for use in messages.
     fn path(&self, relative: &str) -> PathBuf {
         self.root.join("blobs").join(relative)
     }
@@ -453,8 +465,8 @@ pub(crate) fn io_error(
     StoreError::Io(FileError { doing, path: path.to_owned(), source: source.into() })
 }
 
-/// Makes a folder that nobody else may enter: what a job may not read must not be
-/// readable through the store.
+/// Creates a directory that only this user can enter, so that jobs cannot read other jobs' data
+/// through the store.
 fn make_dir(path: &Path) -> Result<(), StoreError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(|source| io_error("create directory", path, source))
@@ -464,7 +476,7 @@ fn open_dir(path: &Path) -> Result<OwnedFd, StoreError> {
     crate::sys::open_root(path).map_err(|source| io_error("open directory", path, source))
 }
 
-/// Removes what a killed process left.
+/// Removes the temporary files that a killed process left behind.
 fn sweep(tmp: &Path) -> Result<(), StoreError> {
     if fs::read_dir(tmp).is_ok_and(|mut left| left.next().is_none()) {
         return Ok(());

@@ -24,26 +24,29 @@ use crate::hash::{Hasher, digest_of};
 use crate::name::os;
 use crate::{sys, threads};
 
-/// Blobs that one thread looks for at a time: fewer are not worth another one.
+/// Number of existence checks that one thread takes at a time. Fewer checks do not justify another
+/// thread.
 const LOOKS_AT_ONCE: usize = 512;
 
-/// What is read at a time of a blob that is verified, bytes.
+/// Buffer size for verifying a blob.
 const CHECK_BYTES: u64 = 256 << 10;
 
-/// So many blobs are read without a change of the thread, each of so many bytes at most.
+/// Limits for reading blobs on the async thread: the number of blobs per request, and the size of
+/// each blob.
 const AT_ONCE_MAX: usize = 64;
 const AT_ONCE_BYTES_MAX: u64 = 128 << 10;
 
-/// Most that is read so for one request, bytes: less than a millisecond.
+/// Maximum total bytes read on the async thread for one request, which takes less than a
+/// millisecond.
 const ALL_AT_ONCE_BYTES_MAX: u64 = 1 << 20;
 
 impl Store {
-    /// The blob's bytes, verified; none where it is missing. A corrupt one is removed
-    /// and counts as missing.
+    /// Reads a blob and verifies its digest. Returns `None` if the blob is missing. A corrupt blob
+    /// is removed and reported as missing.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] where the disk fails.
+    /// [`StoreError::Io`] on a disk error.
     pub fn get(
         &self,
         function: DigestFunction,
@@ -55,7 +58,7 @@ impl Store {
         let known = self.look(function, digest);
         let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
         let mut bytes = Vec::new();
-        // Many agents ask for the same.
+        // Peers request the same blobs repeatedly, so verify those reads with the cheaper CRC.
         let is_lent = self.2 == Use::Lent && known == Known::Present;
         let is_right = read_whole(&file, digest.size as usize, &mut bytes).map(|()| {
             (is_lent && self.is_intact(function, digest, &bytes))
@@ -66,8 +69,8 @@ impl Store {
         Ok(there.then(|| Bytes::from(bytes)))
     }
 
-    /// [`Store::get`] for who must not block. A small blob that the kernel has in memory costs less than a change of
-    /// the thread.
+    /// Async version of [`Store::get`]. A small blob in the page cache is read on the calling
+    /// thread, which is cheaper than switching threads.
     pub(crate) async fn read(
         &self,
         function: DigestFunction,
@@ -80,7 +83,7 @@ impl Store {
         off_thread(move || store.get(function, &digest)).await
     }
 
-    /// The first of these blobs, as many as are had without a change of the thread.
+    /// Reads the longest prefix of `digests` that is available without blocking.
     pub(crate) fn first_at_once(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Bytes> {
         let mut left = ALL_AT_ONCE_BYTES_MAX;
         let get = |digest: &Digest| {
@@ -90,7 +93,8 @@ impl Store {
         digests.iter().take(AT_ONCE_MAX).map_while(get).collect()
     }
 
-    /// None where anything would wait for the disk, or is wrong: the long way tells.
+    /// Reads a small blob without blocking. Returns `None` if the read would block or anything is
+    /// wrong, and the caller then falls back to [`Store::get`].
     fn get_at_once(&self, function: DigestFunction, digest: &Digest) -> Option<Bytes> {
         use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
         use rustix::io::{ReadWriteFlags, preadv2};
@@ -112,7 +116,8 @@ impl Store {
         self.is_intact(function, digest, &bytes).then(|| bytes.into())
     }
 
-    /// Whether these are the bytes of a blob that is there. They are hashed once, and known by their CRC from then on.
+    /// Whether `bytes` is the content of an indexed blob. The first check uses the digest, and
+    /// later checks use a cached CRC.
     fn is_intact(&self, function: DigestFunction, digest: &Digest, bytes: &[u8]) -> bool {
         let (key, sum) = (self.key(function, digest), NonZeroU32::new(crc32c::crc32c(bytes)));
         let known = self.0.shared.index().get(&key).and_then(|meta| meta.sum);
@@ -126,12 +131,14 @@ impl Store {
         is_right
     }
 
-    /// The blob's file; none where it is missing. Its content is verified at its first use
-    /// after the store was opened, after an hour without use, and after somebody wrote to it: a corrupt one is removed and counts as missing.
+    /// Opens a blob's file. Returns `None` if the blob is missing.
+    ///
+    /// The content is verified at the first use after startup, after an hour without use, and after
+    /// the file has been modified. A corrupt blob is removed and reported as missing.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] where the disk fails.
+    /// [`StoreError::Io`] on a disk error.
     pub fn open_blob(
         &self,
         function: DigestFunction,
@@ -140,7 +147,7 @@ impl Store {
         let known = self.look(function, digest);
         let mut file = self.open_file(function, digest, known)?;
         if file.is_none() && digest.size == 0 && *digest == digest_of(function, b"") {
-            // Nobody would send it.
+            // Recreate the empty blob, because clients never upload it.
             self.place(function, vec![(*digest, self.tmp()?)])?;
             file = self.open_file(function, digest, Known::Unknown)?;
         }
@@ -152,18 +159,20 @@ impl Store {
         Ok((stays && self.admit(function, digest, &file)).then_some(file))
     }
 
-    /// Reads all of the blob, and says whether it is what its name says. It goes if not. No use of it.
+    /// Hashes a whole blob and returns whether it matches its digest. A corrupt blob is removed.
+    /// This does not count as a use for eviction.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] where the disk fails.
+    /// [`StoreError::Io`] on a disk error.
     pub fn verify(&self, function: DigestFunction, digest: &Digest) -> Result<bool, StoreError> {
-        // One that was evicted meanwhile is not corrupt.
+        // A blob that was evicted in the meantime is not corrupt.
         let Some(file) = self.open_file(function, digest, Known::Unknown)? else { return Ok(true) };
         self.stays(function, digest, &file, is_blob(function, digest, &file))
     }
 
-    /// Whether a blob stays whose file was read, and found to be right or not. A corrupt one is removed.
+    /// Handles the result of verifying a blob's file, and removes the blob if it is corrupt.
+    /// Returns whether the blob is intact.
     fn stays(
         &self,
         function: DigestFunction,
@@ -182,8 +191,8 @@ impl Store {
         Ok(false)
     }
 
-    /// Whether the blob is there, as [`Store::open_blob`] says; a use of it. Reads all of
-    /// it the first time.
+    /// Whether the blob exists, with the same verification as [`Store::open_blob`]. This counts as
+    /// a use, and the first check reads the whole blob.
     pub fn contains(&self, function: DigestFunction, digest: &Digest) -> bool {
         match self.look(function, digest) {
             Known::Absent if digest.size > 0 => false,
@@ -191,7 +200,8 @@ impl Store {
             _ => match self.open_blob(function, digest) {
                 Ok(file) => file.is_some(),
                 Err(error) => {
-                    // Whoever asks puts it again, or gets it elsewhere.
+                    // Report the blob as missing, so that the caller writes it again or fetches it
+                    // from elsewhere.
                     tracing::warn!(%digest, %error, "cannot open a blob");
                     false
                 }
@@ -236,7 +246,7 @@ impl Store {
         }
     }
 
-    /// Those of the digests that the store lacks, each once, in the order given.
+    /// Returns the digests that the store lacks, in input order and without duplicates.
     pub fn missing(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
         let mut seen = std::collections::HashSet::with_capacity(digests.len());
         let each = Vec::from_iter(digests.iter().filter(|digest| seen.insert(**digest)));
@@ -245,20 +255,21 @@ impl Store {
         lacked.into_iter().flatten().collect()
     }
 
-    /// Whether it was there when it was last looked at.
+    /// Whether the index records the blob as present and verified. This does not check the disk.
     pub(crate) fn is_listed(&self, function: DigestFunction, digest: &Digest) -> bool {
-        // However long ago: a fetch may take hours.
+        // Pass time zero so that an old verification still counts, because a download can take
+        // hours.
         let (key, mut index) = (self.key(function, digest), self.0.shared.index());
         self.keep(key, &mut index);
         index.look(&key, digest.size, 0) == Known::Present
     }
 
-    /// Whether it is known not to be there, without a look at the disk.
+    /// Whether the index shows that the blob is absent. This does not check the disk.
     pub fn is_absent(&self, function: DigestFunction, digest: &Digest) -> bool {
         self.look(function, digest) == Known::Absent
     }
 
-    /// [`Store::missing`] for who must not block.
+    /// Async version of [`Store::missing`].
     pub(crate) async fn lacks(
         &self,
         function: DigestFunction,
@@ -271,14 +282,15 @@ impl Store {
         off_thread(move || store.missing(function, &digests)).await
     }
 
-    /// [`Store::contains`] likewise.
+    /// Async version of [`Store::contains`].
     pub(crate) async fn has(&self, function: DigestFunction, digest: Digest) -> bool {
         self.lacks(function, vec![digest]).await.is_empty()
     }
 
-    /// Puts a hard link of the blob at `name` in `dir`; false where the blob is missing.
-    /// The linked file is read-only, dated 2000-01-01 and the store's own: nobody who
-    /// can write to it may ever see it other than through a read-only mount.
+    /// Creates a hard link to a blob at `name` in `dir`.
+    ///
+    /// The link refers to the store's own read-only file, dated 2000-01-01. A process with
+    /// permission to modify that file must see it only through a read-only mount.
     pub(crate) fn link(
         &self,
         digest: &Digest,
@@ -320,11 +332,12 @@ impl Store {
         }
     }
 
-    /// Takes up a blob whose content was read and is right. False: it went away meanwhile.
+    /// Records a blob as verified. Returns false if the blob has been removed in the meantime.
     fn admit(&self, function: DigestFunction, digest: &Digest, file: &File) -> bool {
         let shared = &self.0.shared;
         let used = shared.clock.tick();
-        // Its access time orders evictions. Who wrote it may have been killed behind the last byte.
+        // Refresh the access time, which orders eviction. Also repair the fixed date, in case the
+        // writer was killed just after writing the last byte.
         if let Ok(stat) = fstat(file)
             && ((used / 1_000_000) as i64 - stat.st_atime > ACCESS_SAVE_S
                 || stat.st_mtime != FIXED_TIME_S)
@@ -334,8 +347,8 @@ impl Store {
         shared.index().set_checked(self.key(function, digest), digest.size, used)
     }
 
-    /// Removes a blob that is not what its name says, as this file of it shows. One that
-    /// was put in its place since stays.
+    /// Removes a corrupt blob. `file` is the copy that was found corrupt, so a replacement written
+    /// since then is kept.
     pub(crate) fn discard(&self, function: DigestFunction, digest: &Digest, file: &File) {
         let shared: &Shared = &self.0.shared;
         tracing::warn!(%digest, function = function.as_str(), "removed a corrupt blob");
@@ -357,7 +370,8 @@ impl Store {
         }
     }
 
-    /// Of these, what was put [on trial](Store::on_trial) and nobody else wanted since.
+    /// Returns the digests that were written [provisionally](Store::provisional) and have not been
+    /// used through a regular handle since.
     pub fn on_trial_among(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
         let index = self.0.shared.index();
         let is_on_trial = |digest: &&Digest| {
@@ -366,8 +380,8 @@ impl Store {
         digests.iter().filter(is_on_trial).copied().collect()
     }
 
-    /// Removes blobs that were on trial and should not have been put, as soon as nobody needs them:
-    /// at the latest when the last handle is gone that [keeps](Store::keeping) them.
+    /// Removes provisional blobs that should not have been stored. A pinned blob is removed when
+    /// its last pin or [pinning handle](Store::pinning) is dropped.
     pub fn take_back(&self, function: DigestFunction, digests: &[Digest]) {
         let keys: Vec<Key> = digests.iter().map(|digest| self.key(function, digest)).collect();
         let mut index = self.0.shared.index();
@@ -376,13 +390,14 @@ impl Store {
         self.0.shared.remove_condemned(&keys);
     }
 
-    /// Takes a blob out of the index whose file was seen to be gone.
+    /// Removes a blob from the index after its file was found missing.
     fn forget(&self, function: DigestFunction, digest: &Digest) {
         let (shared, key) = (&self.0.shared, self.key(function, digest));
         if shared.index().get(&key).is_none() {
             return;
         }
-        // Whoever puts it has its file in place and told the index, or neither.
+        // Check again under the lock. A concurrent writer has then either stored and indexed the
+        // file, or done neither.
         let _place = shared.remove_from(digest.hash[0]);
         if self.inode(function, digest) == Err(Errno::ENOENT) {
             shared.index().remove(&key);
@@ -395,12 +410,13 @@ impl Store {
     }
 }
 
-/// Whether a file is as the store left it: who writes to it changes its date.
+/// Whether a file still has the fixed date and the expected size. Any write would change the date.
 fn is_untouched(file: Result<FileStat, Errno>, digest: &Digest) -> bool {
     file.is_ok_and(|it| it.st_mtime == FIXED_TIME_S && it.st_size as u64 == digest.size)
 }
 
-/// Reads a file that is to have so many bytes, as a rule by one call. Of a longer one there are more.
+/// Reads a file of the expected `size`, usually with one system call. If the file is too long, the
+/// result is longer than `size`.
 fn read_whole(file: &File, size: usize, bytes: &mut Vec<u8>) -> io::Result<()> {
     bytes.reserve_exact(size + 1);
     while bytes.len() < size {
@@ -413,9 +429,9 @@ fn read_whole(file: &File, size: usize, bytes: &mut Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the file holds what the digest names. Its position stays.
+/// Whether the file's content matches `digest`. The file position is not changed.
 fn is_blob(function: DigestFunction, digest: &Digest, file: &File) -> io::Result<bool> {
-    // A power cut may have left it shorter than its name says.
+    // A power failure can leave the file shorter than its name declares.
     if file.metadata()?.len() != digest.size {
         return Ok(false);
     }
@@ -433,16 +449,16 @@ fn is_blob(function: DigestFunction, digest: &Digest, file: &File) -> io::Result
     Ok(hasher.finish() == *digest)
 }
 
-/// Whether the disk cannot read what it took: the content is lost.
+/// Whether the error is a media error (`EIO`), which means that the content is lost.
 fn is_rot(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::EIO as i32)
 }
 
-/// How a hard link went.
+/// The outcome of hard-linking a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Linked {
     Yes,
     Missing,
-    /// The file system takes no more links of this file: copy it.
+    /// The file has reached the file system's link limit, so the caller must copy it.
     TooMany,
 }

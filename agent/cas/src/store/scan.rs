@@ -1,4 +1,4 @@
-//! Listing what is on disk, and making room.
+//! The startup scan that indexes the blobs on disk, and least-recently-used eviction.
 
 use std::collections::HashSet;
 use std::ffi::CStr;
@@ -15,16 +15,16 @@ use steading_model::{Digest, DigestFunction, Space};
 use super::index::{Key, Meta};
 use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared, Store};
 
-/// So much of its bound such a store leaves to the newest blobs that nobody names, however much is named:
-/// what is being uploaded is among them, and is nowhere else.
+/// In a store with GC roots, this percentage of the size limit is kept for the newest unreferenced
+/// blobs, however large the roots are. Uploads in progress are unreferenced and have no other copy.
 const UNNAMED_PERCENT: u64 = 25;
 
-/// How long a coordinator's own store, which is bounded later, puts its listing off. The start of `stead run`
-/// has better use for the processor, and its shortest runs add next to nothing that would have to go.
+/// How long a coordinator's own durable store delays its startup scan. The delay leaves the CPU to
+/// the startup of `stead run`, and very short runs add too little data to need eviction.
 const PUT_OFF: Duration = Duration::from_millis(100);
 
-/// Lists the blobs, folder by folder, without a look at the files: their names say
-/// all that the index needs.
+/// Indexes all blobs, one shard at a time. The file names contain everything that the index needs,
+/// so no file is examined.
 pub(super) fn run(shared: &Shared) {
     if shared.options.durable && shared.options.bytes_max == u64::MAX {
         std::thread::park_timeout(PUT_OFF);
@@ -69,8 +69,8 @@ fn open(shared: &Shared, path: &str) -> Option<Dir> {
 
 fn scan_folder(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) -> Key) {
     let Some(mut folder) = open(shared, path) else { return };
-    // Alone: a blob that is being put, or was just taken back, would pass for one from before the start,
-    // which is on nobody's trial.
+    // Lock the shard exclusively. Otherwise a blob that is being written or rolled back could be
+    // indexed as a preexisting blob, which is never provisional.
     let place = shared.remove_from(prefix);
     let (mut found, mut twins) = (Vec::new(), Vec::new());
     for entry in folder.iter().flatten() {
@@ -88,7 +88,8 @@ fn scan_folder(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) ->
     remove_old_twins(shared, &twins);
 }
 
-/// Second files from before the start are not believed: who wants one makes it again.
+/// Removes the executable copies from before startup, which are unverified. They are recreated on
+/// demand.
 fn remove_old_twins(shared: &Shared, twins: &[(Key, u64)]) {
     for (key, size) in twins {
         let _place = shared.remove_from(key.hash[0]);
@@ -98,7 +99,7 @@ fn remove_old_twins(shared: &Shared, twins: &[(Key, u64)]) {
     }
 }
 
-/// `HASH-SIZE` or `HASH-SIZE.x`.
+/// Parses `HASH-SIZE` or `HASH-SIZE.x`. The flag is true for an executable copy.
 fn parse_name(name: &CStr) -> Option<(Digest, bool)> {
     let name = name.to_str().ok()?;
     let (name, twin) = match name.strip_suffix(".x") {
@@ -109,20 +110,21 @@ fn parse_name(name: &CStr) -> Option<(Digest, bool)> {
     Some((Digest::from_hex(hash, size.parse().ok()?).ok()?, twin))
 }
 
-/// As [`evict`], where there is need.
+/// Calls [`evict`] if the store exceeds its size limit.
 pub(super) fn evict_if_full(shared: &Shared) {
     if shared.bytes() > shared.bytes_max() {
         evict(shared);
     }
 }
 
-/// Removes least recently used blobs until there is room again.
+/// Evicts the least recently used blobs until the store is below its size limit.
 pub(super) fn evict(shared: &Shared) {
-    // Whoever is evicting makes room for this caller too.
+    // If another thread is already evicting, it frees space for this caller too.
     let Some(mut futile_until) = shared.evicting.try_lock() else { return };
     let bytes_max = shared.bytes_max();
     let paused = futile_until.is_some_and(|until| Instant::now() < until);
-    // A pin that ends is known at once; what others name is costly to find out.
+    // Back off only if there are GC roots, which are expensive to list. Released pins are cheap to
+    // detect.
     if paused && shared.bound.get().is_some() {
         return;
     }
@@ -134,10 +136,12 @@ pub(super) fn evict(shared: &Shared) {
         index.unpinned()
     };
     let mut keep = bytes_max / 100 * EVICT_TO_PERCENT;
-    // After the candidates: what is named later was pinned or used since, and stays so.
+    // List the roots after the candidates. A blob that becomes a root later has been pinned or used
+    // since then, so it is spared.
     if let Some(bound) = shared.bound.get() {
         let Some(named) = (bound.named)() else {
-            // Nor could the next put: to ask may read much, and fail late.
+            // Back off, because the next write would fail the same way. Listing the roots can read
+            // a lot before it fails.
             *futile_until = Some(Instant::now() + EVICT_PAUSE);
             return;
         };
@@ -161,12 +165,11 @@ pub(super) fn evict(shared: &Shared) {
     }
 }
 
-/// Removes of the candidates the least recently used, until the blobs take no more than `keep`
-/// bytes.
+/// Removes the least recently used candidates until the store's size is at most `keep` bytes.
 pub(super) fn remove_to(shared: &Shared, keep: u64, candidates: Vec<(Key, Meta)>) {
     let mut ordered: Vec<(u64, Key, Meta)> = candidates
         .into_iter()
-        // The empty blob takes nothing and is always there.
+        // The empty blob takes no space and must always exist.
         .filter(|(_, meta)| meta.size > 0)
         .map(|(key, meta)| (last_use(shared, &key, &meta), key, meta))
         .collect();
@@ -179,7 +182,7 @@ pub(super) fn remove_to(shared: &Shared, keep: u64, candidates: Vec<(Key, Meta)>
     }
 }
 
-/// When the blob was last used: as known, or as the file's access time says.
+/// Returns a blob's time of last use, from the index or else from the file's access time.
 fn last_use(shared: &Shared, key: &Key, meta: &Meta) -> u64 {
     if meta.used > 0 {
         return meta.used;
@@ -204,7 +207,7 @@ fn remove_unless_used(shared: &Shared, key: &Key, seen: &Meta) {
     unlink(shared, key, seen.size);
 }
 
-/// Removes a blob's files. The caller has taken it out of the index.
+/// Deletes a blob's files. The caller must already have removed the blob from the index.
 pub(super) fn unlink(shared: &Shared, key: &Key, size: u64) {
     let path = key.path(size);
     remove_file(shared, &format!("{path}.x"));

@@ -1,3 +1,5 @@
+//! Tests the local store: writes, restarts, corruption, pins, eviction and cache namespaces.
+
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +12,7 @@ mod rot;
 
 const BLAKE3: DigestFunction = DigestFunction::Blake3;
 
-/// What a small blob takes of the disk, bytes.
+/// The disk usage that the store accounts for a small blob, in bytes.
 const FILE: u64 = 16 << 10;
 
 #[test]
@@ -66,7 +68,7 @@ fn a_store_that_was_closed_has_everything_when_it_opens_again() {
     assert_eq!(store.missing(BLAKE3, &digests), []);
     store.wait_scanned();
     assert_eq!(store.missing(BLAKE3, &digests), []);
-    // Two of them empty.
+    // The count includes the empty blob of each digest function.
     assert_eq!((store.len(), store.bytes()), (102, 100 * FILE));
 }
 
@@ -75,7 +77,7 @@ fn what_a_killed_process_left_is_swept_out() {
     let (dir, store) = store(u64::MAX);
     let mut writer = store.writer(BLAKE3, None).unwrap();
     writer.push(b"half a blo").unwrap();
-    // As if the process had died here.
+    // Simulate a process that dies here without running destructors.
     std::mem::forget(writer);
     let tmp = dir.path().join("tmp");
     assert_eq!(fs::read_dir(&tmp).unwrap().count(), 1);
@@ -143,7 +145,8 @@ fn the_least_recently_used_goes_first_and_pins_stay() {
     let digests: Vec<Digest> = (1..=5).map(put).collect();
     let pin = store.pin(BLAKE3, &digests[..1]);
     assert!(store.contains(BLAKE3, &digests[1]));
-    // Over the bound: down to nine tenths. The first is pinned, the second was just used.
+    // The sixth blob triggers eviction down to 90% of the limit. The first blob is pinned, and the
+    // second was just used.
     let sixth = put(6);
     assert_eq!(store.missing(BLAKE3, &digests), digests[2..4]);
     assert!(store.contains(BLAKE3, &sixth));
@@ -174,7 +177,7 @@ fn pinned_blobs_may_exceed_the_bound() {
 
 #[test]
 fn a_store_that_is_larger_than_it_may_be_says_so_once_a_pause() {
-    // Larger by what is pinned, and by what others name.
+    // Exceed the limit once with pinned blobs, and once with GC roots.
     for is_named in [false, true] {
         let (_dir, store) = store(if is_named { u64::MAX } else { FILE * 3 / 2 });
         store.wait_scanned();
@@ -225,7 +228,7 @@ fn what_is_named_stays_and_nothing_goes_while_nobody_can_tell() {
     assert_eq!(store.missing(BLAKE3, &digests), []);
     can_tell.store(true, Ordering::Relaxed);
     store.evict();
-    // The named one is the oldest of all.
+    // The GC root survives even though it is the oldest blob.
     assert_eq!(store.missing(BLAKE3, &digests), digests[1..4]);
 }
 
@@ -269,7 +272,8 @@ fn a_durable_batch_of_any_size_is_there_afterwards() {
     let dir = TempDir::new().unwrap();
     let options = StoreOptions { bytes_max: u64::MAX, durable: true };
     let store = Store::open(dir.path(), options).unwrap();
-    // One file at a time, and one sync for all; twice the same blob in one batch.
+    // These counts cover both per-file syncs and a single sync for the batch. Each batch contains
+    // one duplicate.
     for count in [1_u16, 7, 8, 300] {
         let mut blobs: Vec<Vec<u8>> =
             (0..count).map(|n| format!("{count}/{n}").into_bytes()).collect();
@@ -293,7 +297,7 @@ fn nobody_else_may_look_into_the_store() {
     assert_eq!(mode(&file_of(&dir, &digest)), 0o444);
 }
 
-/// Counts the warnings of its thread.
+/// A tracing subscriber that counts the current thread's warnings.
 #[derive(Clone, Default)]
 struct Warnings(Arc<AtomicU64>);
 
@@ -351,7 +355,7 @@ fn spaces_share_one_bound_and_no_blob() {
     store.wait_scanned();
     assert_eq!(store.bytes(), 2 * FILE);
     assert_eq!(shop.get(BLAKE3, &digest).unwrap(), None);
-    // What one keeps is not kept for the other.
+    // A pin in one namespace does not protect the same digest in another.
     let _pin = shop.pin(BLAKE3, &[digest]);
     assert!(web.contains(BLAKE3, &digest));
     shop.make_room(u64::MAX);

@@ -1,4 +1,5 @@
-//! Putting blobs.
+//! Writes blobs to the local store. A blob is staged in `tmp/`, synced if the store is durable,
+//! renamed into place, and only then added to the index.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -22,49 +23,51 @@ use crate::hash::{Hasher, digest_of, hashed};
 use crate::holes::{self, Solid};
 use crate::sys::FileStamp;
 
-/// Files up to this many bytes are read whole before they are put: nothing is written
-/// for those that are there already.
+/// Files up to this size are read into memory first, so nothing is written if the blob already
+/// exists.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 
-/// What a file's read is cut into, bytes.
+/// Buffer size for reading a file.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// From this size on a file is read once, and not to see first whether it is there, where no blob
-/// has its size.
+/// A file of at least this size is copied and hashed in one pass if no stored blob has the same
+/// size. Other files are hashed first, to check whether the blob already exists.
 const HUGE_FILE_BYTES: u64 = 64 << 20;
 
-/// What is copied of a file before it is hashed, bytes, and how many such parts may wait for that.
+/// A large file is copied in parts of this size, and the copy may run this many parts ahead of the
+/// hashing.
 const PART_BYTES: u64 = 8 << 20;
 const PARTS_AHEAD: usize = 64;
 
-/// What is removed at least where the disk is full, bytes: not every put is to wait for that.
+/// Minimum amount to evict when the disk is full, so that the following writes do not each have to
+/// evict.
 const ROOM_BYTES_MIN: u64 = 256 << 20;
 
-/// How often a file that changes while it is read is tried.
+/// Maximum number of attempts to read a file that changes during the read.
 const READ_TRIES: u32 = 3;
 
-/// The time of every file of the store, seconds: 2000-01-01. Hard links of it stand in
-/// trees whose files must not tell when they were made.
+/// The modification time of every blob file: 2000-01-01, in Unix seconds. Blobs are hard-linked
+/// into trees whose timestamps must not depend on when the files were created.
 pub(crate) const FIXED_TIME_S: i64 = 946_684_800;
 
 pub(super) const BLOB_MODE: u32 = 0o444;
 
 impl Store {
-    /// Puts these bytes. There already: only the use is noted.
+    /// Stores a blob. If the blob already exists, only its time of last use is updated.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] where the disk fails.
+    /// [`StoreError::Io`] on a disk error.
     pub fn put(&self, function: DigestFunction, bytes: &[u8]) -> Result<Digest, StoreError> {
         let digests = self.put_many(function, [bytes])?;
         Ok(digests[0])
     }
 
-    /// Puts several blobs; durable ones share one sync. The digests come in order.
+    /// Stores several blobs with one shared sync, and returns their digests in input order.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] where the disk fails; some blobs may be there.
+    /// [`StoreError::Io`] on a disk error. Some blobs may have been stored.
     pub fn put_many<'a>(
         &self,
         function: DigestFunction,
@@ -75,7 +78,8 @@ impl Store {
         Ok(digests)
     }
 
-    /// Puts blobs whose digests the caller has computed from these very bytes.
+    /// Stores blobs without hashing them again, so the caller must have computed each digest from
+    /// these exact bytes.
     pub(crate) fn put_hashed<'a, B: AsRef<[u8]> + 'a>(
         &self,
         function: DigestFunction,
@@ -91,7 +95,8 @@ impl Store {
                 continue;
             }
             if !direct.is_empty() {
-                // Room for this one is not made of those before it.
+                // Pin the earlier blobs of this batch, so that freeing space for this blob does not
+                // evict them.
                 pins.push(self.pin(function, &std::mem::take(&mut direct)));
             }
             let mut tmp = self.with_room(digest.size, || {
@@ -99,8 +104,8 @@ impl Store {
                 tmp.write_at(bytes, 0)?;
                 Ok::<_, StoreError>(tmp)
             })?;
-            // A batch may be larger than the number of files that may be open, so only
-            // those of a small one stay open for their syncs.
+            // Keep only the first few files open for their syncs, because a batch may exceed the
+            // limit on open files.
             if !self.is_durable() || staged.len() >= MANY {
                 tmp.close()?;
             }
@@ -113,13 +118,13 @@ impl Store {
         self.place(function, staged)
     }
 
-    /// Puts a file's content. The caller opened it, so no path is followed here;
-    /// `path` is for messages. What the store lacks is shown to `ask` first.
+    /// Stores the content of an open file. `path` is used only in messages. If the blob is new,
+    /// `check` sees its content first and may reject it.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Changing`] where somebody keeps writing to the file,
-    /// [`StoreError::Io`] where the disk fails, and what `ask` says.
+    /// [`StoreError::Changing`] if the file keeps changing, [`StoreError::Io`] on a disk error, or
+    /// any error from `check`.
     pub(crate) fn put_open_file<E: From<StoreError>>(
         &self,
         function: DigestFunction,
@@ -129,7 +134,7 @@ impl Store {
     ) -> Result<Digest, E> {
         for _ in 0..READ_TRIES {
             let size = file.metadata().map_err(|source| io_error("stat", path, source))?.len();
-            // One byte more than was promised shows that the file grows.
+            // Read one byte more than the expected size, to detect a growing file.
             if let Some(digest) = self.put_once(function, file, path, (size, size + 1), ask)? {
                 return Ok(digest);
             }
@@ -138,11 +143,11 @@ impl Store {
         Err(StoreError::Changing { path: path.to_owned() }.into())
     }
 
-    /// Puts a file that may still be appended to, such as a log, up to its current length.
+    /// Stores a file that may still be appended to, such as a log, up to its current length.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Changing`] if the bytes up to that length keep changing, and otherwise as
+    /// [`StoreError::Changing`] if the bytes up to that length keep changing. Otherwise the same as
     /// [`Self::put_open_file`].
     pub(crate) fn put_growing_file<E: From<StoreError>>(
         &self,
@@ -166,7 +171,8 @@ impl Store {
             if stamp(file)? == before {
                 return Ok(digest);
             }
-            // A second pass tells an append from a write to the bytes that were read.
+            // The file has changed, so hash it again to distinguish an append from an overwrite of
+            // the stored bytes.
             file.rewind().map_err(unreadable)?;
             if hash_up_to(function, file, size).map_err(unreadable)? == digest {
                 return Ok(digest);
@@ -175,19 +181,18 @@ impl Store {
         Err(StoreError::Changing { path: path.to_owned() }.into())
     }
 
-    /// Puts a file's content.
+    /// Stores the content of the file at `path`.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Changing`] where somebody keeps writing to the file, and
-    /// [`StoreError::Io`] where the disk fails.
+    /// [`StoreError::Changing`] if the file keeps changing, or [`StoreError::Io`] on a disk error.
     pub fn put_file(&self, function: DigestFunction, path: &Path) -> Result<Digest, StoreError> {
         let mut file = File::open(path).map_err(|source| io_error("open", path, source))?;
         self.put_open_file(function, &mut file, path, &|_| Ok(()))
     }
 
-    /// Reads at most `limit` bytes and stores them if the store lacks them. Returns `None` unless
-    /// there were exactly `size` bytes.
+    /// Reads at most `limit` bytes and stores them if the blob is new. Returns `None` unless
+    /// exactly `size` bytes were read.
     fn put_once<E: From<StoreError>>(
         &self,
         function: DigestFunction,
@@ -236,7 +241,7 @@ impl Store {
         Ok(Some(digest))
     }
 
-    /// Makes the executable file of a blob; false where the blob is missing.
+    /// Creates the executable copy of a blob. Returns false if the blob is missing.
     pub(super) fn make_twin(&self, digest: &Digest) -> Result<bool, Errno> {
         let shared = &self.0.shared;
         let function = DigestFunction::Blake3;
@@ -263,9 +268,9 @@ impl Store {
         Ok(true)
     }
 
-    /// Does what writes so many bytes to the disk. Where that is full, what was not used for longest
-    /// goes, and it is tried once more: who looks after the disk does so now and then, and may be
-    /// late.
+    /// Runs `write`, which needs `bytes` of disk space. If the disk is full and the store is a
+    /// cache, evicts the least recently used blobs and retries once. The periodic disk cleanup may
+    /// not have run in time.
     pub(crate) fn with_room<T, E: std::error::Error + 'static>(
         &self,
         bytes: u64,
@@ -291,7 +296,8 @@ impl Store {
         Ok(TmpFile { store: self.clone(), name, file: Some(File::from(file)), placed: false })
     }
 
-    /// Gives complete files their names, durably if that is asked for.
+    /// Renames staged files to their final paths and indexes them. A durable store syncs the files
+    /// and directories.
     pub(super) fn place(
         &self,
         function: DigestFunction,
@@ -318,7 +324,8 @@ impl Store {
                     io_error("move a temporary file to", &shared.path(&path), source)
                 })?;
                 if durable {
-                    // Batches are put side by side, and another one may just have made the folder.
+                    // For a large batch, sync all ancestors. A concurrent batch may have just
+                    // created the directory without syncing it yet.
                     let above = if are_many { usize::MAX } else { 1 + made };
                     changed.extend(folders_above(&path).take(above).map(str::to_owned));
                 }
@@ -328,7 +335,7 @@ impl Store {
                 durable::sync(&shared.folders.blobs(), &changed, 0)
                     .map_err(|source| io_error("sync the directories of", &shared.root, source))?;
             }
-            // Last, so that nobody takes a blob for durable before it is.
+            // Index the blobs last, so that no lookup reports a blob before it is durable.
             let mut index = shared.index();
             staged.iter().for_each(|(digest, _)| self.enter(function, digest, &mut index));
         }
@@ -336,7 +343,7 @@ impl Store {
         Ok(())
     }
 
-    /// Tells the index of a blob whose file is in place.
+    /// Adds a blob to the index once its file is in place.
     pub(super) fn enter(&self, function: DigestFunction, digest: &Digest, index: &mut Index) {
         let (key, used) = (self.key(function, digest), self.0.shared.clock.tick());
         let (size, on_trial) = (digest.size, self.2 == super::Use::OnTrial);
@@ -345,13 +352,13 @@ impl Store {
     }
 }
 
-/// Gives a file this mode, whatever the umask is, and the time of the store's files.
+/// Sets a file's mode, regardless of the umask, and the store's fixed modification time.
 pub(super) fn finish(file: &File, mode: u32) -> Result<(), Errno> {
     nix::sys::stat::fchmod(file, Mode::from_bits_truncate(mode))?;
     nix::sys::stat::futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::new(FIXED_TIME_S, 0))
 }
 
-/// Syncs the content of staged files.
+/// Syncs the content of staged files to disk.
 fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), StoreError> {
     if staged.len() >= MANY {
         let names = Vec::from_iter(staged.iter().map(|(_, tmp)| tmp.name.as_str()));
@@ -365,12 +372,12 @@ fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), Store
     Ok(())
 }
 
-/// A file in `tmp/` that goes away unless it is placed.
+/// A file in `tmp/` that is deleted on drop, unless it has been renamed into place.
 #[derive(Debug)]
 pub(super) struct TmpFile {
     store: Store,
     name: String,
-    /// None once it is complete.
+    /// `None` once the file has been closed.
     file: Option<File>,
     placed: bool,
 }
@@ -380,7 +387,8 @@ impl TmpFile {
         self.file.as_mut().expect("a file is written before it is closed")
     }
 
-    /// The file's own position stays.
+    /// Writes `bytes` at offset `at` without moving the file position. Fails with `ENOSPC` if the
+    /// write would use reserved free space.
     pub(super) fn write_at(&self, bytes: &[u8], at: u64) -> Result<(), StoreError> {
         let file = self.file.as_ref().expect("a file is written before it is closed");
         let (len, left) =
@@ -395,13 +403,13 @@ impl TmpFile {
         file.write_all_at(bytes, at).map_err(|error| self.error("write", error))
     }
 
-    /// Leaves a hole up to there, behind all that was written.
+    /// Extends the file to `end` with a hole.
     pub(super) fn leave_hole(&self, end: u64) -> Result<(), StoreError> {
         let file = self.file.as_ref().expect("a file is written before it is closed");
         file.set_len(end).map_err(|error| self.error("write", error))
     }
 
-    /// Completes it.
+    /// Sets the file's final mode and date, and closes it.
     fn close(&mut self) -> Result<(), StoreError> {
         self.close_with_mode(BLOB_MODE).map_err(|error| self.error("finish writing", error))
     }
@@ -410,7 +418,8 @@ impl TmpFile {
         self.file.take().map_or(Ok(()), |file| finish(&file, mode))
     }
 
-    /// Gives it its name, and says how many folders had to be made for it.
+    /// Renames the file to `path` under `blobs/`. Returns the number of directories that had to be
+    /// created.
     fn rename(&mut self, path: &str) -> Result<usize, Errno> {
         let shared = &self.store.0.shared;
         let rename = || {
@@ -449,7 +458,7 @@ impl Drop for TmpFile {
     }
 }
 
-/// Whether the reason is a disk without room.
+/// Whether an error was caused by a full disk or an exceeded quota.
 pub(crate) fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
     let kind =
         |error: &(dyn std::error::Error + 'static)| Some(error.downcast_ref::<io::Error>()?.kind());
@@ -457,7 +466,8 @@ pub(crate) fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
         .any(|error| matches!(kind(error), Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)))
 }
 
-/// Copies a file, and hashes the copy while that grows: the copy is what is kept.
+/// Copies a file and hashes the copy concurrently. The copy is hashed, rather than the source,
+/// because the copy is what gets stored.
 fn copy_hashed(
     function: DigestFunction,
     from: &mut File,
@@ -490,7 +500,8 @@ fn copy_hashed(
         while copied < size {
             let (more, is_hole) = copying.part(PART_BYTES.min(size - copied))?;
             copied += more;
-            // Where nobody listens hashing has failed, and says why.
+            // A closed channel means that the hashing thread has failed. Its error is returned
+            // below.
             if more == 0 || grown.send((copied, is_hole)).is_err() {
                 break;
             }
@@ -500,16 +511,16 @@ fn copy_hashed(
     })
 }
 
-/// The digest of what is left to be read.
+/// Hashes a file from its current position to its end.
 ///
 /// # Errors
 ///
-/// The file cannot be read.
+/// Fails if the file cannot be read.
 pub fn hash_reader(function: DigestFunction, file: &mut File) -> io::Result<Digest> {
     hash_up_to(function, file, u64::MAX)
 }
 
-/// The digest of the next `left` bytes, or of fewer if the file ends first.
+/// Hashes the next `left` bytes of a file, or fewer if the file ends first.
 fn hash_up_to(function: DigestFunction, file: &mut File, mut left: u64) -> io::Result<Digest> {
     let mut hasher = Hasher::new(function);
     let mut buffer = vec![0; CHUNK_BYTES];

@@ -1,4 +1,4 @@
-//! Blobs that come in pieces.
+//! [`BlobWriter`], which stores a blob that arrives as a stream of chunks.
 
 use std::io::{self, Write};
 use std::sync::atomic::Ordering;
@@ -11,11 +11,11 @@ use crate::hash::Hasher;
 use crate::holes;
 
 impl Store {
-    /// Takes a blob in pieces. With a digest it takes those bytes and no others.
+    /// Starts writing a blob in chunks. If `expected` is given, the content must match that digest.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Io`] where the disk fails.
+    /// [`StoreError::Io`] on a disk error.
     pub fn writer(
         &self,
         function: DigestFunction,
@@ -27,7 +27,7 @@ impl Store {
     }
 }
 
-/// Bytes that are on disk and no blob yet. They count until this is dropped.
+/// Counts the bytes of an unfinished write toward the store's size until this guard is dropped.
 #[derive(Debug)]
 struct Arriving {
     store: Store,
@@ -49,7 +49,7 @@ impl Drop for Arriving {
     }
 }
 
-/// Takes one blob in pieces. Dropped before the commit it leaves nothing.
+/// Writes one blob in chunks. Dropping the writer before [`BlobWriter::commit`] discards the data.
 #[derive(Debug)]
 pub struct BlobWriter {
     store: Store,
@@ -61,21 +61,21 @@ pub struct BlobWriter {
 }
 
 impl BlobWriter {
-    /// Where the blob goes.
+    /// The store that the blob is written to.
     pub(crate) fn store(&self) -> &Store {
         &self.store
     }
 
-    /// Bytes taken so far.
+    /// Returns the number of bytes written so far.
     pub fn written(&self) -> u64 {
         self.arriving.bytes
     }
 
-    /// Takes the next bytes.
+    /// Appends a chunk.
     ///
     /// # Errors
     ///
-    /// [`StoreError::TooLong`] at once when they are more than the digest names.
+    /// [`StoreError::TooLong`] as soon as the data exceeds the expected size.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
         if let Some(expected) = self.expected
             && self.written() + bytes.len() as u64 > expected.size
@@ -94,15 +94,15 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Puts the blob.
+    /// Verifies and stores the blob, and returns its digest.
     ///
     /// # Errors
     ///
-    /// [`StoreError::Mismatch`] where the bytes are not what was expected, and
-    /// [`StoreError::Io`] where the disk fails.
+    /// [`StoreError::Mismatch`] if the content does not match the expected digest, or
+    /// [`StoreError::Io`] on a disk error.
     pub fn commit(self) -> Result<Digest, StoreError> {
         let actual = self.hasher.finish();
-        // From here on it counts as a blob.
+        // Stop counting the bytes as pending, because the index accounts for them from here on.
         drop(self.arriving);
         if let Some(expected) = self.expected
             && expected != actual

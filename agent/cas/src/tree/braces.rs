@@ -1,12 +1,12 @@
-//! Brace expansion, as bash does it before it looks at a pattern.
+//! Brace expansion of patterns, as in bash.
 
-/// Most texts that the braces of one stand for.
+/// Maximum number of strings that one pattern may expand to.
 const SPELLED_MAX: usize = 1_024;
-/// Longest text with braces, bytes, and most of them in it.
+/// Maximum length of a pattern that contains braces, and maximum number of opening braces in it.
 const BYTES_MAX: usize = 4 << 10;
 const BRACES_MAX: usize = 32;
 
-/// All that the text stands for, in no order; none where that is too much.
+/// Returns all expansions of `text` in arbitrary order, or `None` if a limit is exceeded.
 pub fn expand(text: &str) -> Option<Vec<String>> {
     let braces = text.matches('{').count();
     if braces > BRACES_MAX || braces > 0 && text.len() > BYTES_MAX {
@@ -25,7 +25,7 @@ pub fn expand(text: &str) -> Option<Vec<String>> {
     Some(done)
 }
 
-/// What the first `{a,b}` or `{1..3}` stands for; none where there is none.
+/// Expands the first `{a,b}` or `{1..3}` in `text`. Returns `None` if there is nothing to expand.
 fn spell_out(text: &str) -> Option<Vec<String>> {
     text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with(['\\', '['])).find_map(
         |(at, _)| {
@@ -39,7 +39,8 @@ fn spell_out(text: &str) -> Option<Vec<String>> {
     )
 }
 
-/// `1..3`, `01..10`, `a..c`; of too many, one too many.
+/// Expands a range such as `1..3`, `01..10` or `a..c`. A long range stops one past the limit, so
+/// that the caller rejects it.
 fn range(text: &str) -> Option<Vec<String>> {
     let (from, to) = text.split_once("..")?;
     if let (Ok(one), Ok(other)) = (from.parse::<u64>(), to.parse::<u64>()) {
@@ -53,7 +54,8 @@ fn range(text: &str) -> Option<Vec<String>> {
     Some((one.min(other)..=one.max(other)).map(String::from).collect())
 }
 
-/// The parts within the bracket that the text begins with, and what follows; none where it is not closed.
+/// Splits the bracketed group at the start of `text`. Returns the group's parts and the remaining
+/// text, or `None` if the group is not closed.
 pub fn bracketed(text: &str, [open, between, close]: [char; 3]) -> Option<(Vec<&str>, &str)> {
     let text = text.strip_prefix(open)?;
     let (mut parts, mut begin, mut depth) = (Vec::new(), 0, 0);

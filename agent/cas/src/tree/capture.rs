@@ -1,4 +1,4 @@
-//! Making a tree of a folder on disk.
+//! Captures a directory on disk as a tree in the store.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
@@ -19,26 +19,27 @@ use crate::name::{os, text_of};
 use crate::store::Store;
 use crate::sys::{self, FileStamp};
 
-/// Which permission bits a tree keeps.
+/// Selects which permission bits a tree records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Modes {
-    /// Only whether a file is executable: the rest is the umask of who made it.
+    /// Only the executable bit. The other bits depend on the creator's umask.
     Executable,
-    /// All twelve: for what steps with a known umask made.
+    /// All twelve bits. This is for files created by steps with a known umask.
     All,
 }
 
-/// What to take of a folder.
+/// Options for capturing a directory.
 #[derive(Clone, Copy)]
 pub struct CaptureOptions<'a> {
     pub patterns: &'a Patterns,
     pub modes: Modes,
-    /// File of what was hashed before, see the module `memo`.
+    /// The file that caches digests between captures; see `HashCache`.
     pub memo: Option<&'a Path>,
-    /// Sees everything that joins the tree, and files before the store gets them. True refuses
-    /// it, and the capture ends with [`TreeError::Refused`].
+    /// A filter that sees every entry, and sees each file before it is stored. If it returns true,
+    /// the capture fails with [`TreeError::Refused`].
     pub refuse: Option<Refuse<'a>>,
-    /// Where the files have more, holes included, none is read: [`TreeError::Heavy`].
+    /// Limit on the files' total apparent size, including holes. Above it, the capture fails with
+    /// [`TreeError::SizeLimit`] before reading any file.
     pub bytes_max: Option<u64>,
 }
 
@@ -48,39 +49,42 @@ impl std::fmt::Debug for CaptureOptions<'_> {
     }
 }
 
-/// What becomes of a file or folder where links are followed.
+/// How to handle a file or directory in a capture that follows symbolic links.
 pub(super) enum Way {
     On,
-    /// Nobody may read it for whom the tree is.
+    /// The user for whom the tree is captured may not read the entry.
     Closed,
-    /// The folder was passed on the way to it.
+    /// The directory was already visited on the way here, so entering it would form a cycle.
     Back,
-    /// For them another folder is there: as if this were a link to that place.
+    /// The user sees a different directory at this path, so treat the entry as a symbolic link to
+    /// the given path.
     Elsewhere(String),
 }
 
-/// Asked for each file, and for each folder with itself.
+/// Decides how to handle each file and directory. For a directory, it also receives the open
+/// descriptor.
 pub(super) type Ask<'a> = &'a dyn Fn(&FileStat, Option<&OwnedFd>) -> Way;
 
-/// A folder as a tree in the store, with its files.
+/// The result of capturing a directory, whose files and messages are now in the store.
 #[derive(Clone, Debug)]
 pub struct Capture {
     pub summary: TreeSummary,
     pub folder: Folder,
     pub times: Times,
-    /// When each file was last changed in any way, its date and name included. Nobody sets that.
+    /// The ctime of each file. It reflects any change, including a rename or a new modification
+    /// time, and cannot be set by programs.
     pub changed: Times,
-    /// Choosing patterns that no path matched, as written.
+    /// The include patterns that matched no path, in their original form.
     pub unmatched: Vec<String>,
-    /// Blobs that the store lacked before, files and messages.
+    /// The file and directory blobs that were new to the store.
     pub added: Vec<Digest>,
 }
 
-/// [`capture`] of everything that the patterns choose, with executable bits only.
+/// Captures the paths that `patterns` selects, recording only executable bits.
 ///
 /// # Errors
 ///
-/// As [`capture`].
+/// Same as [`capture`].
 pub fn snapshot_dir(
     store: &Store,
     dir: &Path,
@@ -92,15 +96,16 @@ pub fn snapshot_dir(
     Ok(capture(store, dir, &options)?.summary)
 }
 
-/// Puts what the patterns choose of a folder into the store, files and messages.
+/// Stores the selected files of a directory, along with the tree's `Directory` messages.
 ///
-/// Follows no symbolic link below `dir`, so a folder that somebody hostile owns gives
-/// away nothing but itself.
+/// No symbolic link below `dir` is followed, so a hostile directory cannot expose files outside
+/// itself.
 ///
 /// # Errors
 ///
-/// [`TreeError::Unsupported`] for what a tree cannot hold,
-/// [`TreeError::Io`] for what cannot be read, [`TreeError::Refused`] where the options do.
+/// - [`TreeError::Unsupported`] for a special file
+/// - [`TreeError::Io`] for an unreadable entry
+/// - [`TreeError::Refused`] if the options' filter rejects an entry
 pub fn capture(
     store: &Store,
     dir: &Path,
@@ -110,11 +115,11 @@ pub fn capture(
     capture_in(store, &root, options)
 }
 
-/// [`capture`] of an open folder.
+/// Like [`capture`], for a directory that is already open.
 ///
 /// # Errors
 ///
-/// As [`capture`].
+/// Same as [`capture`].
 pub fn capture_in(
     store: &Store,
     dir: &Dir,
@@ -123,8 +128,9 @@ pub fn capture_in(
     capture_with(store, dir, options, None)
 }
 
-/// The same. `following`: also links below which something may be chosen, and no special files; the
-/// folders are not saved then, for they become others.
+/// The implementation of [`capture_in`]. With `following`, the result also keeps symbolic links
+/// that may lead to selected paths, and skips special files. The `Directory` messages are then not
+/// stored, because the caller still has to resolve the links.
 pub(super) fn capture_with(
     store: &Store,
     dir: &Dir,
@@ -196,13 +202,14 @@ struct Walk<'a> {
     following: Option<Ask<'a>>,
     used: Vec<bool>,
     wanted: Vec<Wanted>,
-    /// Of folders and links.
+    /// Modification times of directories and symbolic links.
     times: Times,
     entries: usize,
 }
 
 impl Walk<'_> {
-    /// The folder without its files, which join `wanted`; none if nothing is chosen.
+    /// Walks a directory. Returns its selected subdirectories and links, or `None` if nothing is
+    /// selected. Regular files are added to `wanted` instead.
     fn folder(
         &mut self,
         fd: &OwnedFd,
@@ -233,7 +240,7 @@ impl Walk<'_> {
         Ok(chosen.then_some(folder))
     }
 
-    /// True if the entry, or something below it, is chosen.
+    /// Processes one directory entry. Returns whether the entry or any descendant is selected.
     fn entry(
         &mut self,
         (fd, name): (&OwnedFd, &str),
@@ -245,7 +252,7 @@ impl Walk<'_> {
         let patterns = self.options.patterns;
         let stat = match sys::stat_at(fd, &*os(name)) {
             Ok(stat) => stat,
-            // Gone since the listing.
+            // The entry was deleted after the listing.
             Err(Errno::ENOENT) => return Ok(false),
             Err(source) => return Err(self.error("stat", path, source)),
         };
@@ -261,7 +268,7 @@ impl Walk<'_> {
                 .map_err(|source| self.error("open", path, source))?;
             match self.way(&inner, path)? {
                 Way::On => (),
-                // What nobody chose may be closed.
+                // An unreadable directory is an error only if it is selected.
                 Way::Closed if matched => return Err(self.error("open", path, Errno::EACCES)),
                 Way::Closed | Way::Back => return Ok(false),
                 Way::Elsewhere(target) => {
@@ -317,7 +324,8 @@ impl Walk<'_> {
         Ok(ask(&about, Some(folder)))
     }
 
-    /// Whether this may be in the tree. Files are asked about when they are read.
+    /// Applies the reject filter to a directory or symbolic link. Regular files are checked when
+    /// they are read.
     fn ask(&self, path: &str, target: &str) -> Result<(), TreeError> {
         let Some(refuse) = self.options.refuse else { return Ok(()) };
         match refuse(path, None, &mut target.as_bytes()) {
@@ -332,7 +340,7 @@ impl Walk<'_> {
     }
 }
 
-/// The entry of a symbolic link at `name` in `fd`.
+/// Reads the symbolic link `name` in the directory `fd` as a tree entry.
 pub(crate) fn read_link(
     fd: &OwnedFd,
     name: &str,
@@ -344,7 +352,7 @@ pub(crate) fn read_link(
     Ok(Entry::Symlink { target: text_of(target.as_bytes()).into_owned() })
 }
 
-/// Why this kind of file is in no tree.
+/// Builds the error for a special file that a tree cannot represent.
 pub(crate) fn unsupported(kind: SFlag, path: &str) -> TreeError {
     let what = match kind {
         SFlag::S_IFSOCK => "socket",

@@ -1,4 +1,4 @@
-//! Trees in memory: loading, changing, choosing parts, saving.
+//! Loads trees into memory, selects parts of them, and saves them to the store.
 
 use std::collections::HashMap;
 
@@ -11,26 +11,25 @@ use super::{DEPTH_MAX, Entry, Folder, Patterns, TreeError, TreeSummary};
 use crate::hash::digest_of;
 use crate::store::Store;
 
-/// What patterns chose of a tree.
+/// The part of a tree that a pattern list selects.
 #[derive(Clone, Debug)]
 pub struct Selection {
     pub folder: Folder,
-    /// Choosing patterns that no path matched, as written.
+    /// The include patterns that matched no path, in their original form.
     pub unmatched: Vec<String>,
 }
 
-/// Loads a whole tree.
+/// Loads a whole tree into memory.
 ///
 /// # Errors
 ///
-/// [`TreeError::Missing`] where a folder's message is not in the store, and
-/// [`TreeError::Malformed`], [`TreeError::TooDeep`] or [`TreeError::TooLarge`] for what
-/// nobody honest made.
+/// [`TreeError::Missing`] if a `Directory` message is not in the store. [`TreeError::Malformed`],
+/// [`TreeError::TooDeep`] or [`TreeError::TooLarge`] for an invalid or hostile tree.
 pub fn load(store: &Store, root: &Digest) -> Result<Folder, TreeError> {
     load_with_messages(store, root).map(|(folder, _)| folder)
 }
 
-/// [`load`], with the digests of its folders' messages.
+/// Like [`load`], but also returns the digests of the `Directory` messages.
 pub(crate) fn load_with_messages(
     store: &Store,
     root: &Digest,
@@ -66,16 +65,16 @@ fn load_folder(
     Ok(folder)
 }
 
-/// Puts all messages of a tree into the store. The files' blobs are not looked at.
+/// Stores all `Directory` messages of a tree. The files' blobs are not checked.
 ///
 /// # Errors
 ///
-/// [`TreeError::Store`] where the disk fails.
+/// [`TreeError::Store`] on a disk error.
 pub fn save(store: &Store, folder: &Folder) -> Result<TreeSummary, TreeError> {
     save_new(store, folder, &mut Vec::new())
 }
 
-/// [`save`]; the digests of messages that the store lacked join `added`.
+/// Like [`save`], but also appends the digests of the newly stored messages to `added`.
 pub(super) fn save_new(
     store: &Store,
     folder: &Folder,
@@ -88,7 +87,7 @@ pub(super) fn save_new(
     Ok(summary)
 }
 
-/// A tree's messages, which no store has by that.
+/// Encodes a tree's `Directory` messages without storing them.
 pub(super) fn encoded(
     folder: &Folder,
 ) -> Result<(TreeSummary, HashMap<Digest, Vec<u8>>), TreeError> {
@@ -115,8 +114,8 @@ fn encode(
     Ok(digest)
 }
 
-/// What the patterns choose. Folders are kept where something in them is chosen, and
-/// empty ones where they are chosen themselves.
+/// Returns the part of a tree that `patterns` selects. A directory is kept if it is selected itself
+/// or contains a selected entry.
 pub fn select(folder: &Folder, patterns: &Patterns) -> Selection {
     let mut used = vec![false; patterns.len()];
     let above = patterns.above();
@@ -154,11 +153,11 @@ fn select_below(
     (!chosen.entries.is_empty()).then_some(chosen)
 }
 
-/// Visits everything in a tree, folders before what is in them, in the order of names.
+/// Loads a tree and visits all entries in name order, each directory before its content.
 ///
 /// # Errors
 ///
-/// As [`load`].
+/// Same as [`load`].
 pub fn walk(
     store: &Store,
     root: &Digest,

@@ -1,4 +1,5 @@
-//! Trees without links: each is what it leads to, as files are handed to others.
+//! Captures a directory while following symbolic links, as uploads such as artifacts require. The
+//! resulting tree contains each link's target instead of the link.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -22,29 +23,32 @@ use crate::name::{os, text_of};
 use crate::store::Store;
 use crate::sys;
 
-/// How somebody sees this machine for whom a tree is made, where this process may see more.
+/// The file system as seen by the user for whom a tree is captured. This process may have more
+/// privileges or different mounts.
 pub trait Eyes {
-    /// Whether they may read a file, or list a folder and pass through it.
+    /// Whether the user may read a file, or list and enter a directory.
     fn may_read(&self, about: &FileStat) -> bool;
 
-    /// Whether they find another folder at this place.
+    /// Whether the user sees a different directory at `place` than this process does.
     fn see_another_at(&self, place: &Path) -> bool;
 
-    /// Opens what a link leads to: given the folder that it stands in, and its target. None where
-    /// nothing is there.
+    /// Opens the `target` of a symbolic link that is in `directory`. Returns `None` if the target
+    /// does not exist.
     fn follow(&self, folder: &Path, target: &Path) -> io::Result<Option<OwnedFd>>;
 }
 
-/// Whether nobody wants the tree any more.
+/// Returns true if the capture has been cancelled.
 pub type Stopped<'a> = &'a (dyn Fn() -> bool + Sync);
 
-/// Puts the files that patterns choose of a folder into the store, as the eyes see them. Links are
-/// followed. A folder that was passed on the way to it is left out, what leads nowhere, too, and so
-/// are empty folders, sockets and pipes. Ends early, with any error, once `stopped` says so.
+/// Stores the files that `patterns` selects, as seen through `view` and following symbolic links.
+///
+/// The result omits link cycles, dangling links, empty directories, sockets and FIFOs. Once
+/// `stopped` returns true, the capture ends early with an unspecified error.
 ///
 /// # Errors
 ///
-/// As [`super::capture`], [`TreeError::Io`] for what cannot be opened, and [`TreeError::Followed`].
+/// Same as [`super::capture`], as well as [`TreeError::Io`] if a link's target cannot be opened,
+/// and [`TreeError::TooManySymlinks`].
 pub fn capture_followed(
     store: &Store,
     dir: &Dir,
@@ -57,7 +61,7 @@ pub fn capture_followed(
         .folder(dir, patterns)
 }
 
-/// Puts one file into the store. A file that is being appended to is cut at its current length.
+/// Stores one file. A file that is being appended to is stored up to its current length.
 ///
 /// # Errors
 ///
@@ -73,11 +77,14 @@ struct Following<'a> {
     store: &'a Store,
     eyes: &'a dyn Eyes,
     stopped: Stopped<'a>,
-    /// The links that led here: below which folder that was searched, and in which one.
+    /// For each link followed to get here: the root of the search that found the link, and the
+    /// directory that contains the link.
     above: Vec<(PathBuf, PathBuf)>,
-    /// Where links led to nothing that is chosen: all packages of a workspace link to the same few.
+    /// Directories already known to contain nothing selected. This avoids repeated searches,
+    /// because the packages of a workspace all link to the same few directories.
     barren: HashSet<(PathBuf, Progress)>,
-    /// How often a way led back. What is left out for that may be found from elsewhere.
+    /// Number of cycles detected. A directory that was cut short by a cycle may still yield files
+    /// through another path.
     circles: Cell<usize>,
     entries: usize,
     followed: usize,
@@ -85,7 +92,7 @@ struct Following<'a> {
 
 impl Following<'_> {
     fn folder(&mut self, dir: &Dir, patterns: &Patterns) -> Result<Folder, TreeError> {
-        // Asked for each file.
+        // The reject filter runs for every file, so use it to check for cancellation.
         let refuse = |_: &str, _: Option<&Digest>, _: &mut dyn io::Read| match (self.stopped)() {
             true => Err(io::ErrorKind::Interrupted.into()),
             false => Ok(false),
@@ -107,13 +114,13 @@ impl Following<'_> {
                 links.push((path.to_owned(), target.clone()));
             }
         });
-        // Links to folders that are full of links name more than there is.
+        // Links to directories full of links can multiply the number of entries.
         if self.entries > ENTRIES_MAX {
             return Err(TreeError::TooLarge);
         }
         for (path, target) in links {
             let found = self.link(dir, &path, Path::new(&os(&target)), patterns)?;
-            // An empty folder goes below.
+            // Replace an unresolved link with an empty directory, which `remove_empty` then drops.
             folder.insert(&path, found.unwrap_or(Entry::Folder(Folder::default())))?;
         }
         remove_empty(&mut folder);
@@ -153,7 +160,7 @@ impl Following<'_> {
         let here = here.parent().unwrap_or(Path::new("/"));
         let found = match self.eyes.follow(here, target) {
             Ok(found) => found,
-            // What nobody chose may be closed.
+            // An inaccessible target is an error only if the link is selected.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 if patterns.matches(path) {
                     return Err(failed(error));
@@ -195,7 +202,7 @@ impl Following<'_> {
     }
 }
 
-/// Where an open folder is.
+/// Returns the current path of an open directory.
 fn place_of(folder: &OwnedFd) -> io::Result<PathBuf> {
     std::fs::read_link(sys::path_to(folder))
 }

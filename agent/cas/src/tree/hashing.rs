@@ -1,4 +1,4 @@
-//! Bringing files into the store, several at a time.
+//! Hashes files and adds them to the store, using several threads.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -20,54 +20,55 @@ use crate::store::{Store, StoreError};
 use crate::sys::{self, FileStamp};
 use crate::threads;
 
-/// Files that a thread takes at a time.
+/// Number of files that a thread takes at a time.
 const TAKE_FILES: usize = 32;
 
-/// Files up to this many bytes are read whole and put in batches, which share a sync.
+/// Files up to this size are read into memory and stored in batches that share one sync.
 const SMALL_FILE_BYTES: u64 = 128 << 10;
 
-/// How often a file that changes while it is read is tried.
+/// Maximum number of attempts to read a file that changes during the read.
 const READ_TRIES: u32 = 3;
 
-/// Content of a batch, bytes.
+/// A batch is written once it reaches this size.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// Most blobs in a batch.
+/// Maximum number of blobs in a batch.
 const BATCH_BLOBS: usize = 1024;
 
-/// Whether what stands at this path must not be in a tree: a file with its content, a link with
-/// its target, or a folder, which has none. What is already in the store comes with its digest,
-/// so that it need not be read where its content is known.
+/// Returns true if the entry at a path must not be captured.
+///
+/// The reader yields a file's content, a link's target, or nothing for a directory. The digest is
+/// passed if it is already known, so that the filter can skip content that it has seen before.
 pub type Refuse<'a> = &'a (dyn Fn(&str, Option<&Digest>, &mut dyn Read) -> io::Result<bool> + Sync);
 
-/// Refuses a small file by its content.
+/// A callback that sees the content of each small file and may reject it.
 pub(crate) type Inspect<'a> = &'a (dyn Fn(&str, &[u8]) -> Result<(), TreeError> + Sync);
 
-/// What [`Hashing::store_wanted`] did.
+/// The result of [`FileHasher::store_files`].
 #[derive(Debug)]
 pub(crate) struct Stored {
-    /// In the order of what was wanted.
+    /// The files' digests, in input order.
     pub(crate) digests: Vec<Digest>,
     pub(crate) rehashed: u32,
-    /// Those that the store lacked.
+    /// The blobs that were new to the store.
     pub(crate) added: Vec<Digest>,
 }
 
 /// How to treat a file that is appended to while it is read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Appends {
-    /// The file is read again, and is an error if it keeps changing.
+    /// The file is read again, and the read fails if the file keeps changing.
     #[default]
     Refused,
     /// The file is stored up to the length that it had when reading began.
     Ignored,
 }
 
-/// Files on their way into the store.
+/// Hashes a list of files and adds them to the store.
 pub(crate) struct Hashing<'a> {
     pub(crate) store: &'a Store,
     pub(crate) root: &'a OwnedFd,
-    /// Where `root` is, for messages.
+    /// The path of `root`, for use in messages.
     pub(crate) dir: &'a Path,
     pub(crate) wanted: &'a [Wanted],
     pub(crate) inspect: Inspect<'a>,
@@ -75,12 +76,12 @@ pub(crate) struct Hashing<'a> {
 }
 
 impl Hashing<'_> {
-    /// Puts the files into the store, those that the memo does not know.
+    /// Stores the files, reading only those that miss the hash cache or are absent from the store.
     pub(crate) fn store_wanted(&self, memo: Option<&mut Memo>) -> Result<Stored, TreeError> {
         self.store_with(memo, Appends::Refused)
     }
 
-    /// [`Self::store_wanted`] with a choice for growing files.
+    /// Like [`Self::store_files`], with a policy for files that are being appended to.
     pub(crate) fn store_with(
         &self,
         mut memo: Option<&mut Memo>,
@@ -95,10 +96,11 @@ impl Hashing<'_> {
         let mut round = Round { known, appends, ..Round::default() };
         let stored = self.run(&round);
         let added = round.added.into_inner();
-        // What was put before something was refused is nobody's.
+        // After a failure, roll back the blobs that were already stored, because no tree references
+        // them.
         let mut stored =
             stored.inspect_err(|_| self.store.take_back(DigestFunction::Blake3, &added))?;
-        // Every position is there once.
+        // Restore the input order. Each position occurs exactly once.
         stored.sort_unstable_by_key(|(at, _)| *at);
         let digests: Vec<Digest> = stored.into_iter().map(|(_, digest)| digest).collect();
         let read = *round.read.get_mut();
@@ -108,7 +110,7 @@ impl Hashing<'_> {
         Ok(Stored { digests, rehashed: u32::try_from(read).unwrap_or(u32::MAX), added })
     }
 
-    /// Positions and digests, in no order.
+    /// Runs the worker threads. Returns each file's position and digest, in arbitrary order.
     fn run(&self, round: &Round) -> Result<Vec<(usize, Digest)>, TreeError> {
         let count = threads::for_files().min(self.wanted.len().div_ceil(TAKE_FILES));
         let work = || self.work(round).inspect_err(|_| round.failed.store(true, Ordering::Relaxed));
@@ -137,7 +139,8 @@ impl Hashing<'_> {
                 match self.read(&self.wanted[at], round.appends)? {
                     Content::Small(digest, bytes) => {
                         stored.push((at, digest));
-                        // Also of what the store has: it may not have been secret before.
+                        // Check content that is already stored too, because it may have become
+                        // secret since.
                         self.ask(&self.wanted[at].path, Some(&digest), &mut &bytes[..])?;
                         if !self.store.contains(DigestFunction::Blake3, &digest) {
                             round.add(digest);
@@ -168,7 +171,7 @@ impl Hashing<'_> {
         Ok(())
     }
 
-    /// Reads a file as it was at one moment.
+    /// Reads a consistent version of a file, retrying if the file changes.
     fn read(&self, wanted: &Wanted, appends: Appends) -> Result<Content, TreeError> {
         for _ in 0..READ_TRIES {
             if let Some(content) = self.read_once(wanted, appends)? {
@@ -229,7 +232,7 @@ impl Hashing<'_> {
         Ok(same.then_some(Content::Stored(digest, new.get())))
     }
 
-    /// Asks whether this content may be in the tree.
+    /// Applies the reject filter to a file's content.
     fn ask(
         &self,
         path: &str,
@@ -245,16 +248,16 @@ impl Hashing<'_> {
     }
 }
 
-/// What the threads share.
+/// State shared by the worker threads.
 #[derive(Default)]
 struct Round {
-    /// What the memo knows, by position.
+    /// The digest from the hash cache for each file, by position.
     known: Vec<Option<Digest>>,
     appends: Appends,
     next: AtomicUsize,
     read: AtomicUsize,
     failed: AtomicBool,
-    /// What the store lacked.
+    /// The blobs that were new to the store.
     added: Mutex<Vec<Digest>>,
 }
 
@@ -266,11 +269,11 @@ impl Round {
 
 enum Content {
     Small(Digest, Vec<u8>),
-    /// And whether the store lacked it.
+    /// A file that has been stored, and whether its blob was new.
     Stored(Digest, bool),
 }
 
-/// A blob that is opened when somebody reads it.
+/// A reader that opens its blob only on the first read.
 struct Lazy<'a> {
     store: &'a Store,
     digest: &'a Digest,
@@ -283,7 +286,7 @@ impl Read for Lazy<'_> {
             let opened = self.store.open_blob(DigestFunction::Blake3, self.digest);
             self.file = opened.map_err(io::Error::other)?.map(Solid::new);
         }
-        // Gone meanwhile: whoever needs it says so.
+        // Treat an evicted blob as empty. Code that needs the blob reports it as missing.
         self.file.as_mut().map_or(Ok(0), |file| file.read(buffer))
     }
 }

@@ -1,4 +1,4 @@
-//! Putting what a step made over what is there.
+//! Applies a step's output layer to a workspace, touching only the paths that the step changed.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -16,23 +16,24 @@ use crate::remove::remove_at;
 use crate::store::Store;
 use crate::sys;
 
-/// What a step made of what it was given. What it did not change belongs to whoever works
-/// beside it: it is neither removed nor written.
+/// The state of a directory before and after a step. Unchanged paths are neither removed nor
+/// rewritten, because concurrent steps may be using them.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
-    /// What the step saw.
+    /// The step's input tree.
     pub given: &'a Folder,
-    /// What chose that. A folder that it does not choose itself was seen in part.
+    /// The patterns that selected `given`. If they do not select a directory itself, the step saw
+    /// only part of that directory.
     pub chosen: &'a Patterns,
-    /// What was there afterwards, as far as `replaced` chooses it: the layer.
+    /// The layer: the paths that `replaced` selects after the step has run.
     pub made: &'a Folder,
-    /// Where the step's outputs are.
+    /// The step's output patterns.
     pub replaced: &'a Patterns,
 }
 
 impl Change<'_> {
-    /// Whether the step changed what stands at a path of what it made, but for its date.
-    /// What is in a folder does not count as the folder's.
+    /// Whether the step changed the entry at `path`, ignoring its modification time. For a
+    /// directory, only the mode is compared.
     pub fn is_new(&self, path: &str, made: &Entry) -> bool {
         match (self.given.get(path), made) {
             (Some(Entry::Folder(given)), Entry::Folder(made)) => given.mode != made.mode,
@@ -40,8 +41,8 @@ impl Change<'_> {
         }
     }
 
-    /// What the step removed, a folder after what is in it. What it did not see is nobody's to
-    /// remove.
+    /// Collects the paths that the step removed, each directory after its content. Only paths that
+    /// the step saw can count as removed.
     fn gone(
         &self,
         given: &Folder,
@@ -71,13 +72,14 @@ impl Change<'_> {
     }
 }
 
-/// Applies a layer, whose root is `root`: what the step removed is removed, and of what it made
-/// that is written which the times of `options` list, and nothing else. All that
-/// [`Change::is_new`] has to be in them.
+/// Applies the layer whose root digest is `root`. This removes the paths that the step removed, and
+/// writes only the paths that have a time in `options`. Those times must cover every path for which
+/// [`Change::is_new`] is true.
 ///
 /// # Errors
 ///
-/// [`TreeError::Io`] for what cannot be listed or removed, else as [`materialize`](super::materialize).
+/// [`TreeError::Io`] if a path cannot be listed or removed. Otherwise the same as
+/// [`materialize`](super::materialize).
 pub fn apply_layer(
     store: &Store,
     root: &Digest,
@@ -94,13 +96,15 @@ pub fn apply_layer(
     write(store, root, dest, options, Some(change.given)).map(drop)
 }
 
-/// Removes what a step removed; a folder that others still need stays.
+/// Removes a path that the step removed. A directory is kept if it still contains files that are
+/// not the step's.
 fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
     let name = c_name(name);
     let removed = |parent: &OwnedFd| {
         let is_folder = sys::kind(&sys::stat_at(parent, name.as_c_str())?) == SFlag::S_IFDIR;
-        // With what no tree holds.
+        // Remove a fully visible directory recursively, including special files that a tree cannot
+        // represent.
         let whole = change.given.get(path).is_some_and(Entry::is_folder)
             && change.chosen.matches(path)
             && !holds_others(parent, &name, path, change.replaced);
@@ -111,7 +115,8 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
     };
     let removed = sys::open_folder(dest.fd(), &os(parent)).and_then(|parent| {
         match removed(&parent) {
-            // The step opened it first, and may have closed it again.
+            // The step must have made the parent writable, and may have restored its mode
+            // afterwards.
             Err(Errno::EACCES) => {
                 let mode = Mode::from_bits_truncate(fstat(&parent)?.st_mode);
                 fchmod(&parent, mode | Mode::S_IRWXU)?;
@@ -121,14 +126,14 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
         }
     });
     match removed {
-        // Somebody else removed it meanwhile, or put something in its place or into it.
+        // Another process has removed or replaced the path, or added entries to it.
         Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP | Errno::ENOTEMPTY) => Ok(()),
         result => result,
     }
 }
 
-/// Whether something below a folder is not the step's to remove: a repository, or what its outputs exclude,
-/// but for what Python compiled. In doubt there is.
+/// Whether a directory contains anything that the step must not remove: a `.git`, or a path that
+/// `outputs` excludes. `__pycache__` is ignored. Returns true if the directory cannot be checked.
 fn holds_others(fd: &OwnedFd, name: &CStr, path: &str, outputs: &Patterns) -> bool {
     let is_other = |inner: &OwnedFd, name: &CStr| {
         let path = format!("{path}/{}", text_of(name.to_bytes()));

@@ -6,23 +6,24 @@
 
 use super::{DEPTH_MAX, Entry, FileEntry, Folder};
 
-/// Most links on the way to one entry: what Linux takes.
+/// Maximum number of symbolic links followed in one path, which is Linux's limit.
 const LINKS_MAX: usize = 40;
 
-/// Most names that links lead past or to, in all: folders that link to one another name more than there is.
+/// Maximum total number of path components and entries reached through links. Directories that link
+/// to each other can multiply the number of entries.
 const NAMES_MAX: usize = 200_000;
 
-/// Most bytes that the copies have together.
+/// Maximum total size of the copied files.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// The tree with a copy in the place of each link that leads to something in it. None where there is no such link,
-/// and where links lead to a folder that they are in, too deep, or to too much.
+/// Returns a copy of the tree in which each link to an entry of the tree is replaced by that entry.
+/// Returns `None` if there is no such link, if the links form a cycle, or if a limit is exceeded.
 pub fn without_links(root: &Folder) -> Option<Folder> {
     let mut copying = Copying::default();
     copying.folder(&[root], false).filter(|_| copying.has_followed)
 }
 
-/// The file that a path leads to, through the tree's links.
+/// Resolves `path` to a file, following the tree's symbolic links.
 pub fn file_at<'a>(root: &'a Folder, path: &'a str) -> Option<&'a FileEntry> {
     match Copying::default().find(&[root], path)? {
         Found::File(file) => Some(file),
@@ -30,14 +31,14 @@ pub fn file_at<'a>(root: &'a Folder, path: &'a str) -> Option<&'a FileEntry> {
     }
 }
 
-/// Whether there is an entry at a path, be it a link that leads nowhere.
+/// Whether an entry exists at `path`. A dangling symbolic link counts as an entry.
 pub fn is_at(root: &Folder, path: &str) -> bool {
     let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
     let Some(Found::Folder(way)) = Copying::default().find(&[root], folder) else { return false };
     way.last().is_some_and(|folder| folder.entries.contains_key(name))
 }
 
-/// A folder comes with those above it, the root first.
+/// A resolved path. A directory is given with all of its ancestors, starting at the root.
 enum Found<'a> {
     File(&'a FileEntry),
     Folder(Vec<&'a Folder>),
@@ -45,7 +46,7 @@ enum Found<'a> {
 
 #[derive(Default)]
 struct Copying {
-    /// Of the folder that is being made. A circle ends by that.
+    /// The depth of the directory being copied. The depth limit also terminates link cycles.
     depth: usize,
     names: usize,
     bytes: u64,
@@ -78,14 +79,15 @@ impl Copying {
         Some(copy)
     }
 
-    /// What a path in the last of these folders leads to, through links as the kernel follows them.
+    /// Resolves `path` relative to the last directory in `ancestors`, following symbolic links as
+    /// the kernel does.
     fn find<'a>(&mut self, way: &[&'a Folder], path: &'a str) -> Option<Found<'a>> {
         let (mut way, mut left, mut links) = (way.to_vec(), Vec::from_iter(path.rsplit('/')), 0);
         while let Some(name) = left.pop() {
             match name {
                 "" | "." => (),
                 ".." if way.len() > 1 => way.truncate(way.len() - 1),
-                // No entry is called `..`.
+                // `..` at the root ends up here and fails, because no entry has that name.
                 name => match way.last()?.entries.get(name)? {
                     Entry::File(file) => return left.is_empty().then_some(Found::File(file)),
                     Entry::Folder(folder) => way.push(folder),
@@ -142,7 +144,8 @@ mod tests {
         assert_eq!(["o", "a/up/o", "a/o"].map(|path| is_at(&circle, path)), [true, true, false]);
     }
 
-    /// `PATH`: a file; `PATH>TARGET`: a link.
+    /// Builds a tree from space-separated entries: `PATH` for a file, or `PATH>TARGET` for a
+    /// symbolic link.
     fn tree(entries: &str) -> Folder {
         let file = FileEntry::with_mode(digest_of(DigestFunction::Blake3, b""), 0o644);
         let mut tree = Folder::default();

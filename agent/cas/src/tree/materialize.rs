@@ -1,4 +1,4 @@
-//! Writing trees to disk.
+//! Writes a tree from the store to disk, as writable copies or as read-only hard links.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -28,25 +28,25 @@ use crate::remove::{open_up, remove_at};
 use crate::store::{FIXED_TIME_S, Linked, Store};
 use crate::sys::{self, FileStamp};
 
-/// Threads that write. More than two only wait for each other in the file system.
+/// Number of writer threads. More than two only contend for locks in the file system.
 const THREADS: usize = 2;
 
-/// Files that a thread takes at a time out of one folder.
+/// Number of a directory's files that a thread takes at a time.
 const TAKE_FILES: usize = 256;
 
-/// Files up to this many bytes are copied through memory, larger ones by the kernel,
-/// which shares their blocks where the file system can.
+/// Files up to this size are copied through a buffer. Larger files are copied by the kernel, which
+/// uses reflinks where available.
 const COPY_BUFFER_BYTES: u64 = 128 << 10;
 
-/// Writes a tree into a folder, which is made if need be. What stands in its way is
-/// replaced, everything else stays.
+/// Writes a tree into `dest`, creating the directory if necessary. Conflicting entries are
+/// replaced, and all other entries are kept.
 ///
-/// Follows no symbolic link below `dest`, whoever made it. All blobs must be in the
-/// store: see `Blobs::fetch_tree`.
+/// No symbolic link below `dest` is followed. All blobs must be in the store; see
+/// `Blobs::fetch_tree`.
 ///
 /// # Errors
 ///
-/// [`TreeError::Missing`] names a blob that is not there; part of the tree may be written.
+/// [`TreeError::Missing`] if a blob is not in the store. The tree may then be partly written.
 pub fn materialize(
     store: &Store,
     root: &Digest,
@@ -58,11 +58,11 @@ pub fn materialize(
     materialize_in(store, root, &dest, options)
 }
 
-/// [`materialize`] into an open folder.
+/// Like [`materialize`], for a directory that is already open.
 ///
 /// # Errors
 ///
-/// As [`materialize`].
+/// Same as [`materialize`].
 pub fn materialize_in(
     store: &Store,
     root: &Digest,
@@ -72,8 +72,9 @@ pub fn materialize_in(
     write(store, root, dest, options, None)
 }
 
-/// [`materialize_in`]; with `over`, what a step was given, only what it wrote, which is what
-/// has a time. All else stays as it is, folders with their dates.
+/// The implementation of [`materialize_in`]. If `over` holds a step's input tree, only the paths
+/// that have a time in `options` are written. All other paths are left unchanged, including the
+/// timestamps of directories.
 pub(super) fn write(
     store: &Store,
     root: &Digest,
@@ -101,13 +102,13 @@ pub(super) fn write(
         changed: Condvar::new(),
     };
     work.push(vec![Job::Folder { path: String::new(), digest: *root, depth: 0, mode: None }]);
-    // An empty tree is nothing to share.
+    // An empty tree needs no second thread.
     crate::threads::together(if root.size == 0 { 1 } else { THREADS }, || work.run());
     let mut queue = std::mem::take(&mut *work.queue.lock());
     if let Some(error) = queue.failed {
         return Err(error);
     }
-    // What is in a folder first: its own mode may close it.
+    // Finish children before their parents, because a parent's final mode may deny access.
     queue.folders.sort_unstable_by(|a, b| b.cmp(a));
     for (path, mode, time) in &queue.folders {
         work.finish_folder(path, *mode, *time)
@@ -117,7 +118,8 @@ pub(super) fn write(
 }
 
 enum Job {
-    /// `mode`: what it gets when all is in it, unless the tree says so; none: what it has.
+    /// Writes one directory. `mode` is applied after its content is written, unless the tree
+    /// specifies a mode. `None` keeps the current mode.
     Folder {
         path: String,
         digest: Digest,
@@ -136,7 +138,7 @@ struct Queue {
     jobs: Vec<Job>,
     running: usize,
     failed: Option<TreeError>,
-    /// All folders with their modes and dates, to be finished when everything is in them.
+    /// Each directory's final mode and time, which are applied after all content is written.
     folders: Vec<(String, Option<u32>, Option<TimeSpec>)>,
     files: u32,
     bytes: u64,
@@ -147,7 +149,8 @@ struct Work<'a> {
     dest: &'a Path,
     root: &'a OwnedFd,
     options: &'a Materialize<'a>,
-    /// Of everything, nanoseconds since the Unix epoch; none: each its own.
+    /// The modification time for all entries, in nanoseconds since the Unix epoch. `None` means
+    /// that each entry has its own time.
     one_time: Option<i64>,
     over: Option<&'a Folder>,
     reader: Mutex<Reader<'a>>,
@@ -155,7 +158,7 @@ struct Work<'a> {
     changed: Condvar,
 }
 
-/// What one thread keeps to itself.
+/// A writer thread's private buffer and counters.
 struct Hand {
     buffer: Vec<u8>,
     files: u32,
@@ -192,7 +195,7 @@ impl Work<'_> {
         queue.bytes += hand.bytes;
     }
 
-    /// The next job; none when all is done or something failed.
+    /// Waits for the next job. Returns `None` once all jobs are done or one has failed.
     fn next(&self) -> Option<Job> {
         let mut queue = self.queue.lock();
         loop {
@@ -235,7 +238,8 @@ impl Work<'_> {
         let written = self.writes(&path);
         let time = match written {
             true => self.time(&path, ""),
-            // Before anything is put into it.
+            // Record the current time before writing into the directory, so that it can be
+            // restored.
             false => {
                 nix::sys::stat::fstat(&fd).ok().map(|stat| time_of(FileStamp::new(&stat).mtime_ns))
             }
@@ -255,7 +259,7 @@ impl Work<'_> {
         for from in (TAKE_FILES..message.files.len()).step_by(TAKE_FILES) {
             jobs.push(Job::Files { path: path.clone(), message: Arc::clone(&message), from });
         }
-        // Others can start on these while this thread goes on here.
+        // Queue the jobs now, so that other threads can start while this thread writes the files.
         if !jobs.is_empty() {
             self.push(jobs);
         }
@@ -281,7 +285,8 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// The mode of a folder that was there, and was closed to its owner: it is open now.
+    /// Creates a directory, or reuses an existing one. If an existing directory was inaccessible to
+    /// its owner, grants access and returns the original mode.
     fn make_folder(&self, fd: &OwnedFd, name: &str) -> Result<Option<u32>, Errno> {
         let make = || nix::sys::stat::mkdirat(fd, &*os(name), Mode::S_IRWXU);
         match make() {
@@ -301,8 +306,8 @@ impl Work<'_> {
             }
             Err(error) => return Err(error),
         }
-        // By the open folder: whoever owns the folder above may have put something else
-        // under its name.
+        // Set the owner through a descriptor, because the parent's owner may have replaced the
+        // entry.
         let inner = sys::open_folder(fd, &os(name))?;
         sys::own_new_folder(&inner, self.options.owner)?;
         Ok(None)
@@ -328,13 +333,14 @@ impl Work<'_> {
         }
         let folder = sys::open_folder(self.root, &os(path))?;
         match stamp(&folder, mode, time) {
-            // Somebody else's, into which this process may write: it stays as it is.
+            // The directory is writable but belongs to another user, so leave its attributes
+            // unchanged.
             Err(Errno::EPERM) => Ok(()),
             finished => finished,
         }
     }
 
-    /// What a file, link or folder is dated; none: as it is written.
+    /// Returns the modification time to set for an entry. `None` keeps the time of writing.
     fn time(&self, path: &str, name: &str) -> Option<TimeSpec> {
         let time = match (self.one_time, self.options.mtime) {
             (Some(time), _) => time,
@@ -345,13 +351,13 @@ impl Work<'_> {
         Some(time_of(time))
     }
 
-    /// Whether this path is written, and not left as it is.
+    /// Whether `path` is to be written rather than left unchanged.
     fn writes(&self, path: &str) -> bool {
         self.over.is_none() || self.options.lists(path)
     }
 
-    /// Only gives a file its mode and date, where a step changed nothing else of it: whoever
-    /// writes to it goes on. False where it has to be written.
+    /// Updates only a file's mode and time if the step did not change its content, so that
+    /// processes with the file open are not disturbed. Returns false if the file must be rewritten.
     fn touch(&self, fd: &OwnedFd, path: &str, name: &str, entry: &FileEntry) -> bool {
         let given = self.over.and_then(|given| given.get(&join(path, name)));
         if !matches!(given, Some(Entry::File(given)) if given.digest == entry.digest) {
@@ -365,7 +371,7 @@ impl Work<'_> {
         stamp(&file, Some(self.options.permissions(entry)), self.time(path, name)).is_ok()
     }
 
-    /// Does it, and once more after removing what stands in the way.
+    /// Runs `make`. If the name already exists, removes the existing entry and retries.
     fn replacing<T>(
         &self,
         fd: &OwnedFd,
@@ -457,7 +463,7 @@ impl Work<'_> {
             MaterializeMode::ReadOnlyLower if entry.executable => 0o555,
             MaterializeMode::ReadOnlyLower => 0o444,
         };
-        // The time last: whatever is written or given away later would date it anew.
+        // Set the time last, so that no later operation changes it.
         sys::give(&file, self.options.owner)
             .and_then(|()| stamp(&file, Some(mode), self.time(path, name)))
             .map_err(|source| error(source.into()))
@@ -468,7 +474,7 @@ fn time_of(time_ns: i64) -> TimeSpec {
     TimeSpec::new(time_ns.div_euclid(1_000_000_000), time_ns.rem_euclid(1_000_000_000))
 }
 
-/// Sets the permissions and then the times, as far as they are given.
+/// Sets a file's mode and then its timestamps, skipping any that is `None`.
 fn stamp(file: impl AsFd, mode: Option<u32>, time: Option<TimeSpec>) -> Result<(), Errno> {
     if let Some(mode) = mode {
         nix::sys::stat::fchmod(&file, Mode::from_bits_truncate(mode))?;

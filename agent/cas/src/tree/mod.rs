@@ -1,9 +1,11 @@
-//! Trees: REAPI `Directory` messages in the store, in their one canonical form.
+//! Directory trees, stored as Merkle trees of REAPI `Directory` messages in canonical form.
 //!
-//! Entries are sorted by name; a mode is written only where it is not the usual one
-//! (0644, or 0755 for executables and folders), so that equal trees have equal digests
-//! whoever made them. Trees come from hostile places: every message is checked when it
-//! is read, and nothing here follows a symbolic link.
+//! Entries are sorted by name, and a mode is recorded only if it differs from the default (0644, or
+//! 0755 for executables and directories). Equal trees therefore have equal digests, regardless of
+//! who created them.
+//!
+//! Trees are untrusted input. Every message is validated when it is read, and symbolic links are
+//! followed only by [`capture_followed`].
 
 pub mod braces;
 mod capture;
@@ -43,41 +45,42 @@ pub use patterns::{NOTES_OF_BUILDS, PatternError, Patterns, Progress};
 pub(crate) use wire::Reader as TreeReader;
 pub use wire::{blobs_below, decode_directory, tree_message};
 
-/// Deepest nesting of folders. Paths this deep exceed what Linux takes long before.
+/// Maximum nesting depth of directories. Realistic paths exceed Linux's path length limit well
+/// before this depth.
 pub const DEPTH_MAX: usize = 256;
 
-/// Most entries of one tree. A few messages can name a tree of any size, by naming one
-/// folder many times.
+/// Maximum number of entries in one tree. A few messages can describe an arbitrarily large tree by
+/// referencing one directory many times.
 pub const ENTRIES_MAX: usize = 2_000_000;
 
-/// Most folders that links lead to, where these are followed, each as often as it is searched:
-/// through folders that link to one another there are many more ways than files.
+/// Maximum number of directory visits through symbolic links in one capture. Directories that link
+/// to each other produce far more paths than there are files.
 pub const FOLLOWED_MAX: usize = 10_000;
 
-/// Longest name of an entry, bytes: what Linux takes.
+/// Maximum length of an entry's name, which is Linux's limit.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// Longest target of a symbolic link, bytes: what Linux takes.
+/// Maximum length of a symbolic link's target, which is Linux's limit.
 pub const TARGET_BYTES_MAX: usize = 4095;
 
-/// The permission bits: read, write and execute for three, setuid, setgid and sticky.
+/// The twelve permission bits, including setuid, setgid and sticky.
 const MODE_BITS: u32 = 0o7777;
 
-/// When what stands at a path was last written, nanoseconds since the Unix epoch: files,
-/// links and folders. The folder itself, whose tree it is, stands at the empty path.
+/// Modification times of files, symbolic links and directories by path, in nanoseconds since the
+/// Unix epoch. The empty path is the tree's root.
 pub type Times = BTreeMap<String, i64>;
 
-/// A regular file of a tree.
+/// A regular file in a tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileEntry {
     pub digest: Digest,
     pub executable: bool,
-    /// Permission bits, where they are not 0644, or 0755 if executable.
+    /// The permission bits, if they differ from the default of 0644, or 0755 for an executable.
     pub mode: Option<u32>,
 }
 
 impl FileEntry {
-    /// The entry of a file with these permission bits.
+    /// Creates an entry that keeps all permission bits of `mode`.
     pub fn with_mode(digest: Digest, mode: u32) -> Self {
         let mode = mode & MODE_BITS;
         let executable = mode & 0o100 != 0;
@@ -85,18 +88,18 @@ impl FileEntry {
         Self { digest, executable, mode: (mode != usual).then_some(mode) }
     }
 
-    /// With nothing of `mode` but whether its owner may execute it.
+    /// Creates an entry that keeps only the owner's executable bit of `mode`.
     pub(crate) fn plain(digest: Digest, mode: u32) -> Self {
         Self { digest, executable: mode & 0o100 != 0, mode: None }
     }
 
-    /// Permission bits.
+    /// Returns the file's effective permission bits.
     pub fn permissions(&self) -> u32 {
         self.mode.unwrap_or(if self.executable { 0o755 } else { 0o644 })
     }
 }
 
-/// What stands under a name.
+/// An entry of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Entry {
     File(FileEntry),
@@ -105,33 +108,33 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// A link to one is none.
+    /// Returns false for a symbolic link to a directory.
     pub fn is_folder(&self) -> bool {
         matches!(self, Self::Folder(_))
     }
 }
 
-/// A folder with all that is below it, in memory.
+/// An in-memory directory with all of its descendants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Folder {
     pub entries: BTreeMap<String, Entry>,
-    /// Permission bits, where they are not 0755.
+    /// The permission bits, if they differ from 0755.
     pub mode: Option<u32>,
 }
 
-/// A tree in the store.
+/// The root digest and totals of a stored tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreeSummary {
-    /// Of the root's `Directory`.
+    /// Digest of the root `Directory` message.
     pub root: Digest,
-    /// Regular files and symbolic links.
+    /// Number of regular files and symbolic links.
     pub files: u32,
-    /// Of the regular files.
+    /// Total size of the regular files.
     pub bytes: u64,
 }
 
 impl TreeSummary {
-    /// Adds a file or a link, but nothing that is in a folder.
+    /// Adds a file or symbolic link to the totals. A directory's content is not counted.
     pub(crate) fn count(&mut self, entry: &Entry) {
         self.files += u32::from(!matches!(entry, Entry::Folder(_)));
         if let Entry::File(file) = entry {
@@ -140,27 +143,27 @@ impl TreeSummary {
     }
 }
 
-/// Why a tree could not be made, read or written.
+/// An error from capturing, reading or materializing a tree.
 #[derive(Debug, thiserror::Error)]
 pub enum TreeError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Evicted, or never there: fetch it, or make it again.
+    /// A blob was evicted or never stored. The caller must fetch or recreate it.
     #[error("blob `{0}` is not in the store")]
     Missing(Digest),
-    /// The sender's mistake.
+    /// A `Directory` message is invalid.
     #[error("directory `{digest}` is malformed: {why}")]
     Malformed { digest: Digest, why: String },
     #[error("`{path}` is a {what}, which cannot be stored; remove or exclude it")]
     Unsupported { path: String, what: &'static str },
-    /// By whoever asked for the capture.
+    /// The capture's [`RejectFilter`] rejected this path.
     #[error("`{path}` is not allowed in the blob store")]
     Refused { path: String },
     #[error("directories are nested more than {DEPTH_MAX} levels deep at `{path}`")]
     TooDeep { path: String },
     #[error("the directory tree has more than {ENTRIES_MAX} entries")]
     TooLarge,
-    /// More than whoever asked for the capture wants.
+    /// The files exceed the capture's size limit.
     #[error("the files total {mib} MiB, which exceeds the limit of {mib_max} MiB")]
     Heavy { mib: u64, mib_max: u64 },
     #[error(
@@ -176,7 +179,7 @@ pub enum TreeError {
 }
 
 impl Folder {
-    /// What stands at this path (`a/b/c`); none where nothing does.
+    /// Returns the entry at `path` (such as `a/b/c`), if there is one.
     pub fn get(&self, path: &str) -> Option<&Entry> {
         let (mut folder, mut parts) = (self, path.split('/'));
         let name = parts.next_back()?;
@@ -187,11 +190,11 @@ impl Folder {
         folder.entries.get(name)
     }
 
-    /// Puts an entry at this path; whatever stood there or in its way is replaced.
+    /// Inserts an entry at `path`, replacing any existing entry and any non-directory parent.
     ///
     /// # Errors
     ///
-    /// [`TreeError::Path`] for a path that is empty, absolute, or has `.` or `..` in it.
+    /// [`TreeError::Path`] if the path is empty or absolute, or contains `.` or `..`.
     pub fn insert(&mut self, path: &str, entry: Entry) -> Result<(), TreeError> {
         if path.split('/').count() > DEPTH_MAX {
             return Err(TreeError::TooDeep { path: path.to_owned() });
@@ -219,7 +222,8 @@ impl Folder {
         Err(TreeError::Path(path.to_owned()))
     }
 
-    /// Puts what `layer` holds over this: folders join, everything else replaces.
+    /// Overlays `layer` on this directory. Directories are merged, and all other entries are
+    /// replaced.
     pub fn merge(&mut self, layer: Self) {
         if layer.mode.is_some() {
             self.mode = layer.mode;
@@ -234,7 +238,7 @@ impl Folder {
         }
     }
 
-    /// Visits everything below, folders before what is in them, in the order of names.
+    /// Visits all descendants in name order, each directory before its content.
     pub fn visit(&self, visitor: &mut dyn FnMut(&str, &Entry)) {
         fn inner(folder: &Folder, path: &mut String, visitor: &mut dyn FnMut(&str, &Entry)) {
             let len = path.len();

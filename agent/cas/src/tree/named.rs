@@ -1,22 +1,23 @@
-//! What a `Directory` or a `Tree` names, read off its bytes. Decoded as a whole, two bytes of such a message can take
-//! two hundred of memory, and any job may put one.
+//! Extracts the digests that a `Directory` or `Tree` message references, without decoding the whole
+//! message. Any job can upload such a message, and full decoding can turn two bytes into 200 bytes
+//! of memory.
 
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use steading_model::Digest;
 use steading_proto::{blob_digest, reapi};
 
-/// Largest such message that is read, bytes: some 300,000 files.
+/// Maximum size of a `Directory` or `Tree` message, which is enough for about 300,000 files.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 32 << 20;
 
-/// Fields of a `Directory`, of both of its kinds of nodes, and of a `Tree`.
+/// Protobuf field numbers in `Directory`, in `FileNode` and `DirectoryNode`, and in `Tree`.
 const FILES: u32 = 1;
 const FOLDERS: u32 = 2;
 const DIGEST: u32 = 2;
 const ROOT: u32 = 1;
 const CHILDREN: u32 = 2;
 
-/// To be asked before the message is read.
+/// Rejects an oversized message by its digest. Call this before reading the message.
 pub(crate) fn check_size(message: &Digest) -> Result<(), String> {
     match message.size <= MESSAGE_BYTES_MAX {
         true => Ok(()),
@@ -26,7 +27,8 @@ pub(crate) fn check_size(message: &Digest) -> Result<(), String> {
     }
 }
 
-/// Tells each digest of a `Directory`, and whether it is a folder's.
+/// Calls `visit` with each digest in a `Directory`, and with a flag that is true for a
+/// subdirectory.
 pub(crate) fn in_folder(bytes: &[u8], tell: &mut impl FnMut(Digest, bool)) -> Result<(), String> {
     fields(bytes, [FILES, FOLDERS], |kind, node| {
         let mut digest = None;
@@ -40,7 +42,7 @@ pub(crate) fn in_folder(bytes: &[u8], tell: &mut impl FnMut(Digest, bool)) -> Re
     })
 }
 
-/// Tells the digest of each file of a `Tree`.
+/// Calls `visit` with the digest of each file in a `Tree`.
 pub(crate) fn in_tree(bytes: &[u8], mut tell: impl FnMut(Digest)) -> Result<(), String> {
     let mut of_file = |digest, is_folder: bool| {
         if !is_folder {
@@ -55,7 +57,7 @@ pub(crate) fn wire_digest(digest: Option<&reapi::Digest>) -> Result<Digest, Stri
     blob_digest("digest", digest).map_err(|error| error.to_string())
 }
 
-/// Shows the messages that have one of these numbers.
+/// Calls `on_field` for each length-delimited field whose number is in `wanted`.
 fn fields<const N: usize>(
     mut bytes: &[u8],
     wanted: [u32; N],

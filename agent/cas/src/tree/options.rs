@@ -1,53 +1,54 @@
-//! How a tree is written to disk.
+//! Options for writing a tree to disk.
 
 use std::ops::Bound;
 
 use super::{FileEntry, Modes, Times};
 
-/// What kind of tree is written.
+/// Selects between copies and hard links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaterializeMode {
-    /// Copies, that whoever owns them may change.
+    /// Copies that their owner may modify.
     Writable,
-    /// Hard links out of the store, 0444 or 0555, dated 2000-01-01. Only for folders that
-    /// jobs see through a read-only mount: who writes to a file there rewrites the store.
+    /// Hard links to the store's files, with mode 0444 or 0555 and dated 2000-01-01. Use this only
+    /// for directories that jobs see through a read-only mount, because writing to such a file
+    /// would corrupt the store.
     ReadOnlyLower,
 }
 
-/// How a writable tree is dated. Tools compare times, so nothing here depends on the order
-/// in which two threads write.
+/// The modification times of a writable tree. Build tools compare timestamps, so the times must not
+/// depend on the order in which threads write.
 #[derive(Clone, Copy, Debug)]
 pub enum Mtime<'a> {
-    /// One time for all: when the writing begins.
+    /// Every entry gets the time at which writing began.
     Now,
-    /// What is not listed is dated as it is written.
+    /// Each entry gets its listed time. Unlisted entries keep the time of writing.
     Each(&'a Times),
 }
 
-/// How a tree is written.
+/// Options for writing a tree to disk.
 #[derive(Clone, Copy, Debug)]
 pub struct Materialize<'a> {
     pub mode: MaterializeMode,
-    /// Which permission bits a writable tree gets. Not all for what comes from others: a
-    /// setuid file would run as whoever takes it.
+    /// The permission bits to apply to a writable tree. Do not use [`Modes::All`] for an untrusted
+    /// tree, because a setuid file would run as the user who owns the copy.
     pub modes: Modes,
     pub mtime: Mtime<'a>,
-    /// Uid and gid of everything but hard links; none: whoever writes.
+    /// The user and group ID of every entry except hard links. `None` keeps this process's IDs.
     pub owner: Option<(u32, u32)>,
 }
 
 impl Materialize<'_> {
-    /// Copies, dated now, owned by whoever writes.
+    /// Writable copies with the current time, owned by this process's user.
     pub const WRITABLE: Self = Self {
         mode: MaterializeMode::Writable,
         modes: Modes::Executable,
         mtime: Mtime::Now,
         owner: None,
     };
-    /// Hard links, for a folder that is only read.
+    /// Hard links, for a read-only directory.
     pub const LOWER: Self = Self { mode: MaterializeMode::ReadOnlyLower, ..Self::WRITABLE };
 
-    /// Permission bits of a file in a writable tree.
+    /// Returns the permission bits of a file in a writable tree.
     pub(super) fn permissions(&self, file: &FileEntry) -> u32 {
         match self.modes {
             Modes::All => file.permissions(),
@@ -55,7 +56,7 @@ impl Materialize<'_> {
         }
     }
 
-    /// Whether a layer's path is written: it is dated.
+    /// Whether a layer's path is to be written, which is the case if the path has a time.
     pub(super) fn lists(&self, path: &str) -> bool {
         match self.mtime {
             Mtime::Each(times) => times.contains_key(path),
@@ -63,7 +64,7 @@ impl Materialize<'_> {
         }
     }
 
-    /// Whether anything below this folder is.
+    /// Whether any path below this directory is to be written.
     pub(super) fn lists_below(&self, folder: &str) -> bool {
         let Mtime::Each(times) = self.mtime else { return true };
         let inside = format!("{folder}/");

@@ -12,21 +12,25 @@ use globset::{Glob, GlobBuilder, GlobSet, GlobSetBuilder};
 
 use super::braces;
 
-/// Most patterns of one list, and most globs that they stand for.
+/// Maximum number of patterns in a list, and of globs after brace expansion.
 const PATTERNS_MAX: usize = 1_000;
 const GLOBS_MAX: usize = 4 * PATTERNS_MAX;
 
-/// Most bytes of those that choose, each counted once for each of its names: so many [`Ways`] it has.
+/// Limit on the total size of the include globs. Each glob counts once per path component, because
+/// [`DirectoryPrefixes`] stores that many prefixes.
 const WAYS_BYTES_MAX: usize = 4 << 20;
 
-/// Excludes what git keeps, of checkouts below the root too.
+/// Excludes `.git` at any depth.
 const NO_GIT: &str = "!**/.git";
 
-/// Excludes modules as Python compiled them, which it does again where they are missing.
+/// Excludes Python's bytecode caches, which Python regenerates when they are missing.
 const NO_BYTECODE: &str = "!**/__pycache__";
 
-/// CMake's log of what it tried, under names that it makes up; what cargo asked its compiler, and what
-/// that wrote for another build of the same; when pnpm looked at its packages.
+/// Exclusions for build tool bookkeeping that changes on every run:
+///
+/// - CMake's configure logs, which contain random names
+/// - Cargo's cached compiler information and incremental compilation data
+/// - pnpm's records of when it last checked its packages
 pub const NOTES_OF_BUILDS: [&str; 8] = [
     "!**/CMakeFiles/CMakeConfigureLog.yaml",
     "!**/CMakeFiles/CMakeError.log",
@@ -38,7 +42,7 @@ pub const NOTES_OF_BUILDS: [&str; 8] = [
     "!**/target/*/{debug,release}/incremental",
 ];
 
-/// Why a list of patterns cannot be used. Always the writer's mistake.
+/// An error in a user's pattern list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
     #[error("pattern `{0}` is empty")]
@@ -61,53 +65,56 @@ pub enum PatternError {
 
 /// An ordered list of globs over the paths of a tree.
 ///
-/// Every pattern starts at the root: `*.c` chooses C files there, `**/*.c` everywhere.
-/// `*` and `?` stay within a name, `**` does not. A pattern that matches a folder
-/// chooses everything below it. `!` before a pattern excludes; the last pattern that
-/// matches a path, or a folder above it, decides.
+/// Every pattern is anchored at the root: `*.c` selects C files in the root, and `**/*.c` selects
+/// them everywhere. `*` and `?` do not match `/`, but `**` does. A pattern that matches a directory
+/// selects everything below it. A leading `!` excludes. The last pattern that matches a path or one
+/// of its ancestors decides whether the path is selected.
 #[derive(Clone, Debug)]
 pub struct Patterns {
     rows: Vec<Row>,
-    /// One for each row, which paths and the folders above them are held against: globs that also
-    /// say "all below" would need a regular expression each.
+    /// One glob per row, matched against a path and each of its ancestors. Making each glob match
+    /// its descendants too would require a regular expression per glob.
     globs: Arc<GlobSet>,
     ways: Arc<OnceLock<Ways>>,
-    /// For [`Patterns::progress`].
+    /// The prefixes of all globs, built on demand for [`Patterns::progress`].
     begins: Arc<OnceLock<Option<GlobSet>>>,
-    /// The folder that paths are below, empty or ending in `/`, and what decides there.
+    /// The directory that paths are relative to (empty or ending in `/`), and the index of the
+    /// pattern that decides that directory.
     base: String,
     above: Option<usize>,
 }
 
 #[derive(Clone, Debug)]
 struct Row {
-    /// As it was written. Rows that follow one another may have the same.
+    /// The pattern in its original form. Consecutive rows may come from the same pattern.
     text: String,
     glob: String,
     exclude: bool,
-    /// It means folders alone: no file or link of that name, as in `.gitignore`.
+    /// Whether the pattern matches only directories, like a trailing `/` in `.gitignore`.
     spares_files: bool,
 }
 
 impl Row {
-    /// `glob`: without a `!`.
+    /// `glob` is the pattern without its leading `!`.
     fn of(text: &str, glob: &str) -> Result<Self, PatternError> {
         let (glob, exclude) = (normal(text, glob)?, text.starts_with('!'));
         Ok(Self { text: text.to_owned(), glob, exclude, spares_files: false })
     }
 }
 
-/// How far each pattern has come at a folder. Below two paths with the same, the same is chosen.
+/// The match state of all patterns at a directory. Two directories with the same state have the
+/// same selection below them.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct Progress {
     deciding: Option<usize>,
     begins: Vec<usize>,
 }
 
-/// The folders on the way to what can be chosen, each with the last pattern that it leads to.
+/// Globs for the directories that may contain selected paths, each with the index of the last
+/// pattern that it is a prefix of.
 #[derive(Clone, Debug, Default)]
 struct Ways {
-    /// None where they are too many: then each folder may be one.
+    /// `None` if the glob set is too large to build. Every directory must then be searched.
     globs: Option<GlobSet>,
     rows: Vec<usize>,
 }
@@ -119,10 +126,12 @@ impl Ways {
             let glob = &row.glob;
             for (end, _) in glob.match_indices('/') {
                 let begin = &glob[..end];
-                // Cut within braces it is none, and may lead anywhere.
+                // A prefix that ends inside braces is not a valid glob, so assume that it matches
+                // any directory.
                 let way = if glob_of(begin).is_ok() { begin } else { "**" };
                 ways.insert(way.to_owned(), at);
-                // Within a name it is a `*`.
+                // Longer prefixes are redundant only after a `**` that is a whole component. Within
+                // a name, `**` acts like `*`.
                 if way == "**" || way.ends_with("/**") {
                     break;
                 }
@@ -137,16 +146,16 @@ impl Ways {
 }
 
 impl Patterns {
-    /// Reads a list of patterns.
+    /// Parses a list of patterns.
     ///
     /// # Errors
     ///
-    /// [`PatternError`] says which pattern is wrong, and how.
+    /// [`PatternError`], which identifies the invalid pattern.
     pub fn parse<S: AsRef<str>>(patterns: &[S]) -> Result<Self, PatternError> {
         Self::read(patterns, |text, glob| Ok(vec![Row::of(text, glob)?]))
     }
 
-    /// `rows_of` gets each as it is written, and without its `!`.
+    /// `rows_of` receives each pattern both in its original form and without its leading `!`.
     fn read<S: AsRef<str>>(
         patterns: &[S],
         rows_of: fn(&str, &str) -> Result<Vec<Row>, PatternError>,
@@ -176,15 +185,16 @@ impl Patterns {
         Ok(Self { rows, globs, ways, begins, base: String::new(), above: None })
     }
 
-    /// Everything but what git keeps, and what Python compiled: that holds the date of its source,
-    /// which is another one in each checkout.
+    /// Selects everything except `.git` and Python bytecode. Bytecode embeds its source's
+    /// modification time, which differs in every checkout.
     pub fn whole_workspace() -> Self {
         static WORKSPACE: LazyLock<Patterns> =
             LazyLock::new(|| Patterns::parse(&["**", NO_GIT, NO_BYTECODE]).expect("all are globs"));
         WORKSPACE.clone()
     }
 
-    /// Likewise as an input: without what builds note for themselves, which is new each time.
+    /// Like [`Patterns::whole_workspace`], but also excludes [`VOLATILE_BUILD_FILES`], for use as a
+    /// step's input.
     pub fn whole_input() -> Self {
         static INPUT: LazyLock<Patterns> = LazyLock::new(|| {
             let all = [&["**", NO_GIT, NO_BYTECODE], &NOTES_OF_BUILDS[..]].concat();
@@ -193,20 +203,22 @@ impl Patterns {
         INPUT.clone()
     }
 
-    /// All there is.
+    /// Selects everything.
     pub fn all() -> Self {
         static ALL: LazyLock<Patterns> =
             LazyLock::new(|| Patterns::parse(&["**"]).expect("it is a glob"));
         ALL.clone()
     }
 
-    /// [`Patterns::parse`] of a step's `inputs` or `outputs`, which leave out nothing that their writer may have meant.
-    /// But `.git` is chosen only by patterns that name it: `**` means the
-    /// files of a repository, and what git notes of them differs each time.
+    /// Parses a step's `inputs` or `outputs`. An ambiguous pattern is read broadly, so that no path
+    /// that the author may have meant is omitted.
+    ///
+    /// `.git` is selected only by patterns that name it, because Git's metadata differs in every
+    /// checkout.
     ///
     /// # Errors
     ///
-    /// As [`Patterns::parse`].
+    /// Same as [`Patterns::parse`].
     pub fn declared<S: AsRef<str>>(patterns: &[S]) -> Result<Self, PatternError> {
         let names_git = |pattern: &&str| pattern.split('/').any(|name| name.ends_with(".git"));
         let (named, others): (Vec<&str>, Vec<&str>) =
@@ -214,7 +226,8 @@ impl Patterns {
         Self::read(&[&others[..], &[NO_GIT], &named[..]].concat(), as_declared)
     }
 
-    /// The same list for paths below this folder: the patterns start where they did.
+    /// Returns the same patterns for matching paths relative to a subdirectory. The patterns stay
+    /// anchored at the original root.
     #[must_use]
     pub fn below(&self, folder: &str) -> Self {
         if folder.is_empty() {
@@ -224,45 +237,47 @@ impl Patterns {
         Self { base, above, ..self.clone() }
     }
 
-    /// Whether the patterns choose this path (`a/b`, no leading `/`).
+    /// Whether the patterns select `path` (such as `a/b`, without a leading `/`).
     pub fn matches(&self, path: &str) -> bool {
         self.choose(self.deciding(path))
     }
 
-    /// The same for [`Patterns::declared`], where it matters whether this is a file (or link) and no folder.
+    /// Like [`Patterns::matches`], but honours the directory-only patterns of
+    /// [`Patterns::declared`]. `is_file` is true for a file or symbolic link.
     pub fn matches_as(&self, path: &str, is_file: bool) -> bool {
         let above = path.rsplit_once('/').map_or(self.above, |(folder, _)| self.deciding(folder));
         self.choose(self.deciding_in(above, (path, is_file), &mut []))
     }
 
-    /// Whether one of them may choose something in this folder, whatever is excluded.
+    /// Whether any include pattern may match inside this directory, ignoring exclusions.
     pub fn lead_into(&self, folder: &str) -> bool {
         self.lead_below(folder, None)
     }
 
-    /// Whether anything below this folder can be chosen.
+    /// Whether any path below this directory can be selected.
     pub fn may_descend(&self, folder: &str) -> bool {
         self.lead_below(folder, self.deciding(folder))
     }
 
-    /// The last pattern that matches the path or a folder above it.
+    /// Returns the index of the last pattern that matches `path` or one of its ancestors.
     pub fn deciding(&self, path: &str) -> Option<usize> {
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
         ends.fold(self.above, |above, end| self.deciding_below(above, &path[..end]))
     }
 
-    /// What decides at the root of the paths.
+    /// Returns the index of the pattern that decides the base directory.
     pub fn above(&self) -> Option<usize> {
         self.above
     }
 
-    /// Which pattern decides about the path, where the one that decides `above` it is known: for those
-    /// who go down a tree, which may be deep.
+    /// Like [`Patterns::deciding`], given the result for the parent directory in `above`. This
+    /// avoids rematching every ancestor during a deep tree walk.
     pub fn deciding_below(&self, above: Option<usize>, path: &str) -> Option<usize> {
         self.deciding_in(above, (path, false), &mut [])
     }
 
-    /// Likewise, see [`Patterns::matches_as`]. Marks the patterns that match, for the list of those that never did.
+    /// Like [`Patterns::deciding_below`], but honours directory-only patterns. Also marks the
+    /// matching patterns in `used`, so that unmatched patterns can be reported.
     pub fn deciding_in(
         &self,
         above: Option<usize>,
@@ -278,36 +293,37 @@ impl Patterns {
         rows.into_iter().rfind(|row| !(is_file && self.rows[*row].spares_files)).max(above)
     }
 
-    /// Whether what is decided by this one is chosen.
+    /// Whether a path whose deciding pattern is `deciding` is selected.
     pub fn choose(&self, deciding: Option<usize>) -> bool {
         deciding.is_some_and(|row| !self.rows[row].exclude)
     }
 
-    /// Whether anything can be chosen below a folder that is decided by this one.
+    /// Whether any path can be selected below a directory whose deciding pattern is `deciding`.
     pub fn lead_below(&self, folder: &str, deciding: Option<usize>) -> bool {
         if self.choose(deciding) {
             return true;
         }
-        // Only what comes after an exclusion can take it back.
+        // Only a later pattern can override an exclusion.
         let ways = self.ways.get_or_init(|| Ways::of(&self.rows));
         let Some(globs) = &ways.globs else { return true };
         let found = globs.matches(&*self.whole(folder));
         found.into_iter().any(|way| Some(ways.rows[way]) > deciding)
     }
 
-    /// For those who come to one folder by many links. None where braces have folders in them.
+    /// Returns the match state at a directory, for walks that reach one directory through many
+    /// symbolic links. Returns `None` if a pattern has a `/` inside braces.
     pub fn progress(&self, folder: &str) -> Option<Progress> {
         let begins = self.begins.get_or_init(|| begins_of(&self.rows)).as_ref()?;
         let begins = begins.matches(&*self.whole(folder));
         Some(Progress { deciding: self.deciding(folder), begins })
     }
 
-    /// How many patterns there are.
+    /// Returns the number of globs after expansion.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Chooses nothing.
+    /// Whether the list has no include pattern, and therefore selects nothing.
     pub fn is_empty(&self) -> bool {
         self.rows.iter().all(|row| row.exclude)
     }
@@ -319,7 +335,7 @@ impl Patterns {
         }
     }
 
-    /// The choosing patterns that are not marked, as written.
+    /// Returns the include patterns that are not marked in `used`, in their original form.
     pub(crate) fn unmarked(&self, used: &[bool]) -> Vec<String> {
         let rows = Vec::from_iter(self.rows.iter().zip(used));
         rows.chunk_by(|one, next| one.0.text == next.0.text)
@@ -329,7 +345,7 @@ impl Patterns {
     }
 }
 
-/// Each pattern up to each of its names.
+/// Builds a glob set of every pattern's prefixes, ending at each path component.
 fn begins_of(rows: &[Row]) -> Option<GlobSet> {
     let (mut begins, mut globs) = (BTreeSet::new(), GlobSetBuilder::new());
     for Row { glob, .. } in rows {
@@ -343,7 +359,7 @@ fn begins_of(rows: &[Row]) -> Option<GlobSet> {
 }
 
 fn glob_of(text: &str) -> Result<Glob, globset::Error> {
-    // To globset, `[!a]` is a `/` too.
+    // In globset, a negated class such as `[!a]` also matches `/`, so exclude `/` explicitly.
     let mut glob = text.to_owned();
     for (at, _) in text.rmatch_indices('[').filter(|(at, _)| !text[..*at].ends_with(['\\', '['])) {
         if text[at + 1..].strip_prefix(['!', '^']).is_some_and(|it| !it.starts_with([']', '-'])) {
@@ -353,13 +369,14 @@ fn glob_of(text: &str) -> Result<Glob, globset::Error> {
     GlobBuilder::new(&glob).literal_separator(true).empty_alternates(true).build()
 }
 
-/// A file that a step does not see is a test that does not fail.
+/// Expands one declared pattern into rows. Ambiguous patterns are read broadly, because an omitted
+/// input could hide a failing test.
 fn as_declared(text: &str, glob: &str) -> Result<Vec<Row>, PatternError> {
     let mut all = Vec::new();
     for one in braces::expand(glob.trim()).ok_or_else(|| PatternError::TooMuch(text.to_owned()))? {
         let mut row = Row::of(text, &one)?;
         row.spares_files = row.exclude && (one.ends_with('/') || one.ends_with("/**"));
-        // Folders are called `[id]`.
+        // Also match brackets literally, because some projects have directories named like `[id]`.
         let glob = row.glob.replace(r"\[", "[").replace('[', r"\[");
         if glob != row.glob && glob_of(&glob).is_ok() {
             all.push(Row { glob, ..row.clone() });
@@ -369,7 +386,7 @@ fn as_declared(text: &str, glob: &str) -> Result<Vec<Row>, PatternError> {
     Ok(all)
 }
 
-/// `./src/`, `src/**` and `src` say the same.
+/// Normalizes a glob, so that `./src/`, `src/**` and `src` are equivalent.
 fn normal(text: &str, glob: &str) -> Result<String, PatternError> {
     let glob = glob.trim();
     if glob.starts_with('/') || glob.split('/').any(|part| part == "..") {

@@ -1,3 +1,5 @@
+//! Tests capturing and materializing trees, pattern selection, and the handling of hostile trees.
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -18,7 +20,7 @@ mod layers;
 
 const BLAKE3: DigestFunction = DigestFunction::Blake3;
 
-/// With all that a step gave its files.
+/// Options that restore all permission bits.
 const EXACT: Materialize<'static> = Materialize { modes: Modes::All, ..Materialize::WRITABLE };
 
 #[test]
@@ -129,7 +131,7 @@ fn a_selection_names_the_patterns_that_chose_nothing() {
     let chosen = save(&farm.store, &selection.folder).unwrap();
     assert_eq!(selection.unmatched, ["gone/*.o"]);
     assert_eq!(farm.paths(&chosen.root), ["empty/", "src/", "src/a.c"]);
-    // Choosing on disk and choosing from the tree are the same.
+    // Selecting on disk and selecting from a stored tree give the same result.
     let options = CaptureOptions {
         patterns: &patterns,
         modes: Modes::Executable,
@@ -220,7 +222,7 @@ fn sockets_and_pipes_are_refused_by_name() {
     let all = Patterns::all();
     let refused = snapshot_dir(&farm.store, dir, &all, None).unwrap_err().to_string();
     assert_eq!(refused, "`pipe` is a named pipe, which cannot be stored; remove or exclude it");
-    // What is not chosen may be anything.
+    // A special file is allowed if it is not selected.
     farm.capture(&["**", "!pipe"]);
 
     fs::remove_file(dir.join("pipe")).unwrap();
@@ -270,7 +272,7 @@ fn hostile_folders_are_refused() {
     }
     hostile.push(reapi::Directory { files: vec![file("b"), file("a")], ..<_>::default() });
     hostile.push(reapi::Directory { files: vec![file("a"), file("a")], ..<_>::default() });
-    // A link and then a folder of the same name: writing would go through the link.
+    // A symbolic link and a directory with the same name would allow writing through the link.
     hostile.push(reapi::Directory {
         directories: vec![folder("a")],
         symlinks: vec![link("a", "/etc")],
@@ -307,7 +309,7 @@ fn nothing_is_written_or_read_through_a_symbolic_link() {
     assert_eq!(fs::read_to_string(outside.path().join("file")).unwrap(), "precious");
     assert_eq!(farm.capture_of(out.path(), &["**"]), tree);
 
-    // Removing and capturing stop at links too.
+    // Capturing and removing do not follow symbolic links either.
     symlink(outside.path(), out.path().join("way-out")).unwrap();
     let captured = farm.capture_of(out.path(), &["way-out"]);
     assert_eq!(farm.paths(&captured.root), ["way-out"]);
@@ -331,7 +333,7 @@ fn nothing_is_written_or_read_through_a_symbolic_link() {
 #[test]
 fn trees_without_end_are_refused() {
     let farm = Farm::new();
-    // Each level names the one below twice: a few messages, 2^40 folders.
+    // Each level references the next one twice, so 41 messages describe 2^40 directories.
     let mut below = farm.store.put(BLAKE3, b"").unwrap();
     for _ in 0..40 {
         let node = |name: &str| reapi::DirectoryNode {
@@ -342,7 +344,7 @@ fn trees_without_end_are_refused() {
             reapi::Directory { directories: vec![node("a"), node("b")], ..<_>::default() };
         below = farm.store.put(BLAKE3, &message.encode_to_vec()).unwrap();
     }
-    // Each blob once.
+    // Each blob is listed once.
     assert_eq!(blobs_below(&farm.store, BLAKE3, &below).unwrap().len(), 41);
 
     let mut deep = farm.store.put(BLAKE3, b"").unwrap();
@@ -366,7 +368,8 @@ fn the_message_of_a_tree_holds_every_folder_once() {
     }
     let tree = farm.capture(&["**"]);
     let message = tree_message(&farm.store, &tree.root).unwrap();
-    // The root apart: a and b are the same folder, and so is what is in them.
+    // Apart from the root, there are three distinct directories: `a` and `b` are identical, as are
+    // their subdirectories.
     assert_eq!(message.children.len(), 3);
     assert_eq!(message.root.unwrap().directories.len(), 3);
 }
@@ -421,7 +424,7 @@ proptest! {
     }
 }
 
-/// Few names, so that paths collide: a file where a folder was, and the other way round.
+/// Generates paths from only a few names, so that files and directories replace each other.
 fn files() -> impl Strategy<Value = Vec<(String, String, u32)>> {
     let name = prop_oneof![Just("a"), Just("b"), Just("ünï"), Just(".h"), Just("c d")];
     let path = prop::collection::vec(name, 1..5).prop_map(|names| names.join("/"));
@@ -475,7 +478,7 @@ impl Farm {
     }
 }
 
-/// Every path with its kind, permission bits and content.
+/// Lists every path with its type, permission bits and content.
 fn describe(dir: &Path) -> Vec<(String, String)> {
     let mut rows = BTreeSet::new();
     let mut folders = vec![dir.to_owned()];

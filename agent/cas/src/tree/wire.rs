@@ -1,4 +1,5 @@
-//! The canonical form of folders as messages.
+//! Encodes directories as canonical REAPI `Directory` messages, and decodes and validates such
+//! messages.
 
 use std::collections::HashMap;
 
@@ -16,20 +17,22 @@ use crate::lists;
 use crate::name::os;
 use crate::store::Store;
 
-/// A larger message is looked through for empty nodes before it is decoded, bytes.
+/// A message larger than this is scanned for excessive empty nodes before it is decoded.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
-/// So many bytes of a folder count as an entry of its tree, whatever they are: a file with the longest name has fewer.
+/// A message counts as at least one tree entry per this many bytes. A file node with the longest
+/// allowed name is smaller.
 const ENTRY_BYTES_MAX: usize = 512;
 
-/// One folder as a canonical message: names in byte order, the messages below by digest.
+/// Encodes one directory as a canonical message, with names in byte order and subdirectories
+/// referenced by digest.
 pub(super) fn encode_directory(
     folder: &Folder,
     digest_of_folder: &mut dyn FnMut(&Folder) -> Result<Digest, TreeError>,
 ) -> Result<Vec<u8>, TreeError> {
     let mut message =
         reapi::Directory { node_properties: properties(folder.mode), ..<_>::default() };
-    // A BTreeMap of strings is in byte order already.
+    // A `BTreeMap` of strings already iterates in byte order.
     for (name, entry) in &folder.entries {
         match entry {
             Entry::File(file) => message.files.push(reapi::FileNode {
@@ -57,12 +60,12 @@ fn properties(mode: Option<u32>) -> Option<reapi::NodeProperties> {
     Some(reapi::NodeProperties { unix_mode, ..<_>::default() })
 }
 
-/// Reads and checks one message.
+/// Decodes and validates one `Directory` message.
 ///
 /// # Errors
 ///
-/// [`TreeError::Malformed`] for what is not a `Directory`, and for names that are empty,
-/// `.`, `..`, too long, hold `/` or NUL, repeat, or are out of order.
+/// [`TreeError::Malformed`] if the bytes are not a `Directory`, or if a name is empty, `.`, `..`,
+/// too long, duplicated or out of order, or contains `/` or NUL.
 pub fn decode_directory(digest: &Digest, bytes: &[u8]) -> Result<reapi::Directory, TreeError> {
     let malformed = |why: String| TreeError::Malformed { digest: *digest, why };
     if bytes.len() > SMALL_BYTES_MAX {
@@ -75,7 +78,7 @@ pub fn decode_directory(digest: &Digest, bytes: &[u8]) -> Result<reapi::Director
     Ok(message)
 }
 
-/// Checks a message that came by other ways than the store.
+/// Validates a decoded `Directory` message.
 pub(crate) fn check_directory(message: &reapi::Directory) -> Result<(), String> {
     let files: Vec<&str> = message.files.iter().map(|node| node.name.as_str()).collect();
     let folders: Vec<&str> = message.directories.iter().map(|node| node.name.as_str()).collect();
@@ -131,7 +134,7 @@ pub(super) fn unix_mode(properties: Option<&reapi::NodeProperties>) -> Option<u3
     Some(properties?.unix_mode.as_ref()?.value & MODE_BITS)
 }
 
-/// A checked file node as an entry, in canonical form.
+/// Converts a validated file node to a canonical entry.
 pub(super) fn file_entry(node: &reapi::FileNode) -> Result<FileEntry, String> {
     let digest = wire_digest(node.digest.as_ref())?;
     Ok(match unix_mode(node.node_properties.as_ref()) {
@@ -143,12 +146,13 @@ pub(super) fn file_entry(node: &reapi::FileNode) -> Result<FileEntry, String> {
     })
 }
 
-/// The REAPI `Tree` of a root: what an `OutputDirectory` names. Children come in the
-/// order in which they are first met, each once.
+/// Builds the REAPI `Tree` message for `root`, which an `OutputDirectory` references. Each child
+/// appears once, in breadth-first order.
 ///
 /// # Errors
 ///
-/// [`TreeError::Missing`] and [`TreeError::Malformed`] as the store has it.
+/// [`TreeError::Missing`] or [`TreeError::Malformed`] if a `Directory` message is missing or
+/// invalid.
 pub fn tree_message(store: &Store, root: &Digest) -> Result<reapi::Tree, TreeError> {
     let mut reader = Reader::new(store, DigestFunction::Blake3);
     let root_message = reader.read(root)?;
@@ -173,12 +177,14 @@ pub fn tree_message(store: &Store, root: &Digest) -> Result<reapi::Tree, TreeErr
     Err(TreeError::TooDeep { path: root.to_string() })
 }
 
-/// Reads folders of one tree, each twice at most, within the bounds on a tree's size.
+/// Reads the directories of one tree and enforces the limit on its number of entries. Each message
+/// is read from the store at most twice.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     store: &'a Store,
     function: DigestFunction,
-    /// None: it was read once, as most are, and no copy is kept.
+    /// The directories read so far. A message is cached only on its second read, because most are
+    /// read once.
     known: HashMap<Digest, Option<reapi::Directory>>,
     entries: usize,
 }
@@ -188,12 +194,12 @@ impl<'a> Reader<'a> {
         Self { store, function, known: HashMap::new(), entries: 0 }
     }
 
-    /// Of all folders that were read.
+    /// Returns the digests of all directories that were read.
     pub(super) fn into_digests(self) -> Vec<Digest> {
         self.known.into_keys().collect()
     }
 
-    /// One folder, counted against the tree's bound each time it is named.
+    /// Reads one directory. Its entries count toward the tree's limit on every read.
     pub(crate) fn read(&mut self, digest: &Digest) -> Result<reapi::Directory, TreeError> {
         let message = match self.known.get(digest) {
             Some(Some(message)) => message.clone(),
@@ -216,7 +222,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Its nodes, and the named properties that other tools may give them.
+/// Counts a directory's nodes and their named properties, which other tools may set.
 fn entries(folder: &reapi::Directory) -> usize {
     let named =
         |it: &Option<reapi::NodeProperties>| it.as_ref().map_or(0, |it| it.properties.len());
@@ -225,7 +231,7 @@ fn entries(folder: &reapi::Directory) -> usize {
     files + links + folder.directories.len() + named(&folder.node_properties)
 }
 
-/// Every blob of a tree: its messages, the root's among them, and its files.
+/// Lists every blob of a tree: its files and its `Directory` messages, including the root.
 pub fn blobs_below(
     store: &Store,
     function: DigestFunction,
@@ -233,7 +239,8 @@ pub fn blobs_below(
 ) -> Result<Vec<Digest>, TreeError> {
     let mut reader = Reader::new(store, function);
     let mut blobs = std::collections::HashSet::from([*root]);
-    // Apart from the files: one of those may have a folder's bytes, as in a build tool's own cache.
+    // Track visited directories separately, because a file may have the same content as a
+    // `Directory` message, as in a build tool's own cache.
     let mut entered = blobs.clone();
     let mut level = vec![*root];
     for _ in 0..=DEPTH_MAX {
@@ -246,7 +253,7 @@ pub fn blobs_below(
             }
             for node in &message.directories {
                 let digest = wire_digest(node.digest.as_ref()).map_err(malformed)?;
-                // A folder that stands in several places is read once.
+                // Read each distinct directory only once.
                 if entered.insert(digest) {
                     blobs.insert(digest);
                     below.push(digest);

@@ -1,6 +1,9 @@
-//! `shift: steading/cloud-run`, by the Admin API v2: a revision for each release, and the service's `traffic`.
+//! Implements `shift: steading/cloud-run` with the Cloud Run Admin API v2.
 //!
-//! The service is replaced with the `etag` that was read, and with NUMBER. Its settings are whoever's who made it.
+//! Each release gets one revision, and traffic is shifted through the service's `traffic` field.
+//! Every update carries the `etag` that was read and the shift's sequence number, which guard
+//! against concurrent and stale updates. All other service settings are left as their owner
+//! configured them.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -14,10 +17,12 @@ use steading_proto::forge::{ForgeError, Method, ask, request};
 use super::super::{optional, required};
 use super::{Shift, items, set_image, short, text};
 
-/// On a revision: its release. The image that it shows may be one platform's of an index.
+/// Revision annotation that records the release digest. The revision's own image digest may differ,
+/// because it can refer to one platform's image within a multi-platform index.
 const DIGEST: &str = "steading.dev/digest";
 
-/// Between two looks at a service that is being changed, and how many; how often it is read again after a conflict.
+/// Interval between polls while the service is being updated. `POLLS_MAX` limits the polls, and
+/// `TRIES` limits the update attempts after a conflict or transient error.
 const LOOK: Duration = Duration::from_millis(500);
 const LOOKS_MAX: u32 = 1_200;
 const TRIES: u32 = 5;
@@ -51,7 +56,7 @@ pub(super) async fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
     match words {
         ["shift"] => service()?.shift().await,
         ["observe"] => service()?.observe().await,
-        // A revision without traffic has no instances.
+        // Nothing to clean up: a revision without traffic has no instances.
         ["finish"] => Ok(String::new()),
         _ => bail!("expected a subcommand: `shift`, `observe` or `finish`"),
     }
@@ -90,7 +95,8 @@ impl Service<'_> {
         };
         for _ in 0..LOOKS_MAX {
             let service = self.get("").await?;
-            // A revision that failed stays the service's condition, and its generation is never observed.
+            // A failed revision remains the service's terminal condition, and `observedGeneration`
+            // never reaches its generation.
             let is_failed = service["terminalCondition"]["state"] == "CONDITION_FAILED";
             if service["reconciling"] != true
                 && (is_failed || number(&service["observedGeneration"]) >= generation)
@@ -110,7 +116,7 @@ impl Service<'_> {
         bail!("timed out waiting for Cloud Run to apply the change")
     }
 
-    /// The service as it is to be.
+    /// Fetches the service and returns it with this traffic shift applied.
     async fn changed(&self) -> anyhow::Result<Value> {
         let (it, mut service) = (self.it, self.get("").await?);
         it.fence(&mut service["annotations"])?;
@@ -129,11 +135,11 @@ impl Service<'_> {
                 }
                 other => drop(other?),
             }
-            // Its tag gives it an address of its own, for `check`.
+            // The tag gives the new revision its own URL, which the rollout's `check` can use.
             traffic.push(target(&new, it.weight));
             traffic.iter_mut().rev().take(1).for_each(|it| it["tag"] = "new".into());
         }
-        // Others' tags stay.
+        // Preserve tags that were created outside the rollout.
         let tagged = items(&service["traffic"])
             .iter()
             .filter(|it| !["", "new"].contains(&text(&it["tag"])))
@@ -146,7 +152,9 @@ impl Service<'_> {
         Ok(service)
     }
 
-    /// The revision that a return goes to: one that is named in the traffic, else ours for it.
+    /// Returns the name of the old release's revision. Prefers a revision that is serving traffic,
+    /// then any revision with the old digest, and finally the name that a rollout would have
+    /// assigned.
     async fn old(&self, service: &Value) -> anyhow::Result<String> {
         ensure!(
             !self.it.old.is_empty(),
@@ -176,7 +184,8 @@ impl Service<'_> {
         Ok(self.digest_in(&self.get(&format!("/revisions/{revision}")).await?))
     }
 
-    /// Later revisions inherit the annotation, and not the name.
+    /// Returns the release digest of a revision. The annotation is trusted only if the revision
+    /// name matches it, because later revisions inherit annotations but not names.
     fn digest_in(&self, revision: &Value) -> String {
         let said = text(&revision["annotations"][DIGEST]);
         let is_ours = !said.is_empty() && last_part(&revision["name"]).ends_with(&short(said));
@@ -189,7 +198,8 @@ impl Service<'_> {
     }
 }
 
-/// Per cent by revision; none is 0.
+/// Returns the traffic percentage of each revision in the field `list`, omitting revisions with no
+/// traffic.
 fn shares(service: &Value, list: &str) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
     for it in items(&service[list]).iter().filter(|it| number(&it["percent"]) > 0) {
@@ -201,7 +211,7 @@ fn shares(service: &Value, list: &str) -> BTreeMap<String, u64> {
     all
 }
 
-/// Those of 64 bits come as texts.
+/// Reads an integer. The API encodes 64-bit integers as strings.
 fn number(value: &Value) -> u64 {
     value.as_u64().or_else(|| text(value).parse().ok()).unwrap_or_default()
 }

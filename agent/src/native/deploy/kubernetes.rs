@@ -1,7 +1,10 @@
-//! `shift: steading/kubernetes`, through the job's `kubectl`, which knows every way to sign in.
+//! Implements `shift: steading/kubernetes`. It calls the job's `kubectl`, which supports every
+//! authentication method.
 //!
-//! Each release has a Deployment and a Service of its own, `SERVICE-DIGITS`. Traffic follows the selector of the
-//! Service itself, or the weights of an HTTPRoute. That object is changed at the version that was read, with NUMBER.
+//! Each release gets its own Deployment and Service, named `SERVICE-DIGITS` after the service and
+//! the first digits of the release digest. Traffic is shifted by changing the main Service's
+//! selector or an HTTPRoute's weights. Every update carries the `resourceVersion` that was read and
+//! the shift's sequence number, which guard against concurrent and stale updates.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -13,14 +16,15 @@ use serde_json::{Value, json};
 use super::super::{input, optional, required};
 use super::{NUMBER, Shift, items, set_image, short, text};
 
-/// Labels: whose a version is, and which. `NONE` is one that no pod has.
+/// Label for the service that a Deployment belongs to. `VERSION` labels its release, and `NONE` is
+/// a release label value that no pod has.
 const OF: &str = "steading.dev/service";
 const VERSION: &str = "steading.dev/release";
 const NONE: &str = "none";
 
 const ROUTES: &str = "httproutes.gateway.networking.k8s.io";
 
-/// How often an object is read again that somebody else changed meanwhile.
+/// Maximum number of attempts to update an object that is being modified concurrently.
 const TRIES: u32 = 5;
 
 pub(super) fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
@@ -47,7 +51,8 @@ fn shift(it: &Shift) -> anyhow::Result<String> {
         })
     };
     if !it.is_return {
-        // First, or the new pods would serve as soon as they are up.
+        // Pin the selector first. Otherwise the new pods would receive traffic as soon as they
+        // start.
         select(None)?;
         start(it)?;
     }
@@ -64,7 +69,7 @@ fn shift(it: &Shift) -> anyhow::Result<String> {
     Ok(it.name_of(&it.new))
 }
 
-/// Makes the new release's Deployment and Service, and waits until it is available.
+/// Creates the new release's Deployment and Service, and waits until the Deployment is available.
 fn start(it: &Shift) -> anyhow::Result<()> {
     let (name, file) = (it.name_of(&it.new), required("manifest").map_err(anyhow::Error::msg)?);
     let said =
@@ -99,7 +104,8 @@ fn start(it: &Shift) -> anyhow::Result<()> {
         );
     }
     deployment["metadata"]["name"] = name.as_str().into();
-    // One that was retired has none, whatever the manifest leaves to an autoscaler.
+    // A retired Deployment has zero replicas, so set a count even if the manifest leaves scaling to
+    // an autoscaler.
     if deployment["spec"]["replicas"].is_null() {
         let all = versions(it)?;
         deployment["spec"]["replicas"] = items(&all)
@@ -136,7 +142,7 @@ fn weigh(it: &Shift, route: &mut Value) -> anyhow::Result<()> {
             "a rule of the HTTPRoute also sends traffic to another Service, which is not supported"
         );
         let wanted = [(&it.new, it.weight), (&it.old, 100_u64.saturating_sub(it.weight))];
-        // A rule without backends would not be found again.
+        // Always keep one backend, because later shifts identify the rule by its backends.
         let wanted = wanted
             .into_iter()
             .filter(|(digest, weight)| !digest.is_empty() && (*weight > 0 || it.old.is_empty()));
@@ -155,7 +161,8 @@ fn weigh(it: &Shift, route: &mut Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// By what the selector or the route says, and the images that those Deployments have.
+/// Returns the current traffic percentage of each image, derived from the Service selector or the
+/// HTTPRoute and the Deployments that they point to.
 fn observe(it: &Shift) -> anyhow::Result<BTreeMap<String, f64>> {
     let (service, route) = (get(&["service", &it.service])?, input("route"));
     let selected = text(&service["spec"]["selector"][VERSION]);
@@ -221,10 +228,10 @@ fn observe(it: &Shift) -> anyhow::Result<BTreeMap<String, f64>> {
     Ok(weights)
 }
 
-/// What no longer serves stops; what is older than that goes.
+/// Scales the release that no longer serves traffic to zero, and deletes older releases.
 fn finish(it: &Shift) -> anyhow::Result<String> {
     let (serves, other) = if it.weight == 100 { (&it.new, &it.old) } else { (&it.old, &it.new) };
-    // A later rollout may have begun, if this one was frozen.
+    // If this process was suspended, a later rollout may have started in the meantime.
     it.fence(&mut get(&["service", &it.service])?["metadata"]["annotations"])?;
     for name in items(&versions(it)?)
         .iter()
@@ -242,7 +249,8 @@ fn finish(it: &Shift) -> anyhow::Result<String> {
     Ok(String::new())
 }
 
-/// Its digits; none but empty for the Service itself; none for another's.
+/// Returns the short digest of the release that `backend` points to. Returns an empty string for
+/// the main Service, and `None` for an unrelated Service.
 fn version_of<'a>(it: &Shift, backend: &'a Value) -> Option<&'a str> {
     let rest = text(&backend["name"]).strip_prefix(&it.service)?;
     rest.strip_prefix('-')
@@ -265,7 +273,8 @@ fn replace(
         let before = object["spec"].clone();
         it.fence(&mut object["metadata"]["annotations"])?;
         change(&mut object)?;
-        // Not `kubectl replace`: that makes all of it the user's last `apply`, whose next one takes ours away.
+        // Use a patch. `kubectl replace` would record the whole object as the user's last applied
+        // configuration, and the user's next `apply` would remove the rollout's fields.
         let mut spec = object["spec"].take();
         spec.as_object_mut().into_iter().for_each(|all| all.retain(|name, it| before[name] != *it));
         let known = &object["metadata"];
@@ -296,7 +305,7 @@ fn kubectl(words: &[&str], given: Option<&Value>) -> anyhow::Result<String> {
     let mut child = command.spawn().context(
         "cannot run `kubectl` (install it and log in to the cluster in an earlier step)",
     )?;
-    // If it does not listen, it says why.
+    // Ignore write errors: if kubectl exits early, its stderr reports the cause.
     let _ =
         child.stdin.take().zip(given).map(|(mut to, it)| to.write_all(it.to_string().as_bytes()));
     let out = child.wait_with_output()?;

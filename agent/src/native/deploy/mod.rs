@@ -1,5 +1,8 @@
-//! What releases and rollouts ask of registries and platforms. Each is told by variables, as a script would be, and
-//! a person can run it by hand: `stead action-kubernetes shift`.
+//! Subcommands through which releases and rollouts access container registries and deployment
+//! platforms.
+//!
+//! Like a script, each subcommand reads its settings from environment variables. It can also be run
+//! by hand, for example as `stead action-kubernetes shift`.
 
 mod cloud_run;
 mod kubernetes;
@@ -10,19 +13,20 @@ use std::env;
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 
-/// As sub-commands of this program.
+/// Subcommand names of the deployment helpers.
 pub(crate) const REGISTRY: &str = "action-registry";
 pub(crate) const KUBERNETES: &str = "action-kubernetes";
 pub(crate) const CLOUD_RUN: &str = "action-cloud-run";
 
-/// Those of `steading/rollout` that are for the ready-made shifts.
+/// The inputs of `steading/rollout` that are passed on to the built-in traffic shifters.
 pub(crate) const INPUTS: [&str; 6] =
     ["manifest", "namespace", "project", "region", "route", "service"];
 
-/// The annotation in which a platform remembers the last NUMBER.
+/// Annotation on the platform's service object that records the sequence number (`NUMBER`) of the
+/// latest traffic shift.
 const NUMBER: &str = "steading.dev/number";
 
-/// What a shift is told.
+/// Parameters of one traffic shift, read from environment variables.
 struct Shift {
     service: String,
     new: String,
@@ -30,11 +34,11 @@ struct Shift {
     new_image: String,
     weight: u64,
     number: u64,
-    /// Nothing of the new release is started for it.
+    /// True for a rollback, which must not start the new release.
     is_return: bool,
 }
 
-/// None where this is no name of one.
+/// Runs the subcommand `name`. Returns `None` if `name` is not a deployment subcommand.
 pub(super) fn main(name: &str) -> Option<Result<(), String>> {
     let words = Vec::from_iter(env::args_os().skip(2).map(|it| it.to_string_lossy().into_owned()));
     let words = Vec::from_iter(words.iter().map(String::as_str));
@@ -84,12 +88,13 @@ impl Shift {
         })
     }
 
-    /// What a version is called on the platform.
+    /// Name of the platform resource for the release with this digest.
     fn name_of(&self, digest: &str) -> String {
         format!("{}-{}", self.service, short(digest))
     }
 
-    /// Writes NUMBER down, unless a later call has.
+    /// Records this shift's sequence number in `annotations`. Fails if a later shift is already
+    /// recorded.
     fn fence(&self, annotations: &mut Value) -> anyhow::Result<()> {
         if let Some(last) = annotations[NUMBER]
             .as_str()
@@ -107,7 +112,7 @@ impl Shift {
     }
 }
 
-/// Twelve digits of a digest.
+/// Returns the first 12 hex digits of a digest.
 fn short(digest: &str) -> String {
     format!("{:.12}", digest.trim_start_matches("sha256:"))
 }
@@ -120,7 +125,8 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Gives the image to the containers of its repository, or to the only one.
+/// Sets `image` on every container that uses an image from the same repository. If there is only
+/// one container, sets its image regardless of repository.
 fn set_image(containers: &mut Value, image: &str) -> anyhow::Result<()> {
     let repository = image.split('@').next().unwrap_or_default();
     let is_its = |it: &Value| {

@@ -1,7 +1,9 @@
-//! An image's registry (OCI distribution 1.1): whether it has the image, and its provenance beside it.
+//! Client for OCI registries (distribution spec 1.1). It checks whether an image exists and
+//! attaches provenance to the image.
 //!
-//! In both forms: a Sigstore bundle that refers to the image, which cosign 3 looks for, and the tag
-//! `sha256-….att` of cosign 2. A registry that knows no referrers has them listed under the tag `sha256-…`.
+//! Provenance is attached in two formats: a Sigstore bundle that refers to the image, for cosign 3,
+//! and the tag `sha256-….att`, for cosign 2. If the registry lacks the referrers API, referrers are
+//! listed under the fallback tag `sha256-…`.
 
 use anyhow::{Context as _, bail, ensure};
 use base64::Engine as _;
@@ -19,18 +21,20 @@ const DOCKERS: &str = "application/vnd.docker.distribution.manifest.v2+json, app
 const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 const PROVENANCE: &str = "https://slsa.dev/provenance/v1";
 
-/// On what was attached: who signed which statement. Signatures differ each time.
+/// Annotation that identifies an attachment by its signing key and statement. Duplicates are
+/// detected by this value, because signatures differ on every signing.
 const MARK: &str = "dev.steading.attached";
 
 struct Repository {
-    /// `…/v2/NAME/`.
+    /// Base URL of the repository: `…/v2/NAME/`.
     url: Url,
     login: Option<(String, String)>,
-    /// The header that was last found to do.
+    /// The `Authorization` header from the most recent authentication.
     authorization: Option<String>,
 }
 
-/// `has IMAGE` prints `yes` or `no`; `attach IMAGE ENVELOPE [SBOM…]` takes files.
+/// Runs a registry subcommand. `has IMAGE` prints `yes` or `no`. `attach IMAGE ENVELOPE [SBOM…]`
+/// attaches the given files to the image.
 pub(super) async fn main(words: &[&str]) -> anyhow::Result<String> {
     let read = |path: &&str| std::fs::read(path).with_context(|| format!("cannot read `{path}`"));
     match words {
@@ -47,12 +51,12 @@ pub(super) async fn main(words: &[&str]) -> anyhow::Result<String> {
     }
 }
 
-/// Puts a DSSE envelope beside `REPOSITORY@sha256:…`, and SBOMs, with the login that `docker login` left. What is
-/// there already is not put again.
+/// Attaches a DSSE envelope and SBOMs to the image `REPOSITORY@sha256:…`, using the credentials
+/// stored by `docker login`. Existing attachments are not uploaded again.
 ///
 /// # Errors
 ///
-/// The registry does not have the image, or refuses.
+/// Fails if the image does not exist or the registry rejects a request.
 pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::Result<()> {
     let (mut repository, digest) = Repository::of(image).await?;
     let bytes = repository
@@ -130,7 +134,7 @@ impl Repository {
             _ => format!("https://{host}/v2/{path}/"),
         }
         .parse()?;
-        // As for Docker.
+        // Like Docker, use plain HTTP for a registry on a loopback address.
         if url.host_str().is_some_and(|it| {
             it == "localhost"
                 || it
@@ -143,7 +147,8 @@ impl Repository {
         Ok((Self { url, login: login_for(image).await, authorization: None }, digest))
     }
 
-    /// One artifact of one file, unless one with its mark is there.
+    /// Uploads `file` as an artifact that refers to `subject`, unless an artifact with the same
+    /// `ATTACHMENT_ID` annotation exists.
     async fn refer(
         &mut self,
         subject: &Value,
@@ -181,7 +186,8 @@ impl Repository {
         Ok(())
     }
 
-    /// What the manifest under this tag has in this list.
+    /// Returns the array field `list` of the manifest with this tag, or an empty list if the tag
+    /// does not exist.
     async fn listed(&mut self, tag: &str, list: &str) -> anyhow::Result<Vec<Value>> {
         let Some(bytes) = self.manifest(tag).await? else { return Ok(Vec::new()) };
         Ok(items(
@@ -226,7 +232,8 @@ impl Repository {
         Ok(own)
     }
 
-    /// Signs in when it is asked to. The login goes to the registry, and to whom that names for tokens.
+    /// Sends a request, and authenticates and retries once on a 401 response. Credentials are sent
+    /// only to the registry and to the token endpoint that the registry names.
     async fn call(
         &mut self,
         method: Method,
@@ -256,7 +263,8 @@ impl Repository {
         Ok(send(made(self.authorization.as_ref())?).await?)
     }
 
-    /// `Basic realm="…"`, or `Bearer realm="…",service="…",scope="…"`.
+    /// Returns the `Authorization` header for a challenge of the form `Basic realm="…"` or
+    /// `Bearer realm="…",service="…",scope="…"`.
     async fn sign_in(&self, challenge: &str) -> anyhow::Result<Option<String>> {
         let basic = self.login.as_ref().map(|(name, password)| {
             format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{password}")))

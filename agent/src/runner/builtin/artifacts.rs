@@ -1,4 +1,4 @@
-//! `actions/upload-artifact` and `actions/download-artifact`.
+//! Implements `actions/upload-artifact` and `actions/download-artifact`.
 
 mod at_forge;
 mod chosen;
@@ -31,19 +31,21 @@ use at_forge::{AtForge, NUMBERED};
 use chosen::{Chosen, ChosenError};
 pub(super) use merge::merge;
 
-/// Characters that no artifact's name may have, because no file's name may.
+/// Characters that are not allowed in an artifact name, because the name is used as a directory
+/// name.
 const NAME_FORBIDDEN: &str = "\":<>|*?\r\n\\/";
 
-/// Characters that no file in one may have: some file systems refuse them.
+/// Characters that are not allowed in an artifact's file paths, because some file systems reject
+/// them.
 const FILE_FORBIDDEN: &str = "\":<>|*?\r\n";
 
-/// Releases of `upload-artifact` from before hidden files were left out.
+/// Versions of `upload-artifact` that include hidden files by default.
 const TAKE_HIDDEN: [&str; 8] = ["v1", "v2", "v3.0", "v3.1", "v4.0", "v4.1", "v4.2", "v4.3"];
 
 pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let Work { state, host, output, .. } = work;
     let is_archive = switch(with, "archive", true)?;
-    // One that is no archive has the name of its file.
+    // With `archive: false`, this name is replaced by the file's name below.
     let name = if is_archive { name_of(with, "artifact")? } else { "artifact".to_owned() };
     let paths = input(with, "path").ok_or_else(|| {
         StepEnd::failure("upload-artifact: Input required and not supplied: path")
@@ -57,12 +59,12 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> D
     let seen = &state.workspace.seen().workspace;
     let chosen =
         Chosen::parse(paths, hidden, seen, home.as_deref()).map_err(|error| failed(&error))?;
-    // Until it is uploaded, whatever else needs room.
+    // Pin the captured files against eviction until they are uploaded.
     let blobs = host.blobs.keeping_unsynced();
     let store =
         blobs.local().cloned().ok_or_else(|| cache_end("this agent has no local blob store"))?;
     let workspace = state.workspace.clone();
-    // The step may be over before its files are read.
+    // Stop reading files if the step is cancelled.
     let stop = CancellationToken::new();
     let _stopped = stop.clone().drop_guard();
     let take = move || {
@@ -78,7 +80,7 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> D
         .await
         .map_err(|error| cache_end(&error.to_string()))?
         .map_err(|error| failed(&in_one_line(&error)))?;
-    // A file that is uploaded as it is gives the artifact its name.
+    // With `archive: false`, the artifact is named after its only file.
     let name = alone.flatten().unwrap_or(name);
     if taken.files == 0 {
         return no_files(with, &name, paths, output);
@@ -89,7 +91,8 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> D
     keep(state, host, (&name, &taken, overwrite), sum, output).await
 }
 
-/// Of a file that is uploaded as it is: attestations name it so.
+/// Computes the SHA-256 of a file uploaded with `archive: false`. Attestations identify the file by
+/// this digest.
 fn sha256(store: &Store, entry: &Entry) -> anyhow::Result<String> {
     let Entry::File(file) = entry else { anyhow::bail!("not a regular file") };
     if file.digest.size == 0 {
@@ -101,14 +104,15 @@ fn sha256(store: &Store, entry: &Entry) -> anyhow::Result<String> {
     Ok(hex::encode(steading_cas::hash_reader(DigestFunction::Sha256, &mut blob)?.hash))
 }
 
-/// Whether `uses` names one of these tags, or one that goes on from it: `v4.1` for `v4`.
+/// Whether the version in `uses` is one of `tags` or a more specific version of one, such as `v4.1`
+/// for `v4`.
 fn is_release(uses: &str, tags: &[&str]) -> bool {
     let tag = uses.split_once('@').map_or("", |(_, tag)| tag);
     let mut rests = tags.iter().filter_map(|it| tag.strip_prefix(it));
     rests.any(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// An input that is true or false. As for the original, one that is given is not empty.
+/// Parses a boolean input. Like the original action, rejects an empty value.
 fn switch(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     match with.get(name).is_some_and(|value| value.trim().is_empty()) {
         true => Err(StepEnd::failure(format!(
@@ -118,7 +122,8 @@ fn switch(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     }
 }
 
-/// What decides nothing here, and is refused there.
+/// Validates the inputs that the original action would reject, including those that have no effect
+/// here.
 fn check(with: &With) -> Result<(), StepEnd> {
     let is = |name: &str, good: &dyn Fn(&str) -> bool, want: &str| match with.get(name) {
         Some(value) if !good(value.trim()) => Err(StepEnd::failure(format!(
@@ -135,7 +140,7 @@ fn check(with: &With) -> Result<(), StepEnd> {
     is("if-no-files-found", &is_known, "`warn`, `error` or `ignore`")
 }
 
-/// The name that the artifact is to have.
+/// Returns the validated artifact name. `usual` is the default.
 fn name_of(with: &With, usual: &str) -> Result<String, StepEnd> {
     let name = with.get("name").map_or(usual, |name| name.trim());
     match name.chars().find(|&c| NAME_FORBIDDEN.contains(c)) {
@@ -143,7 +148,7 @@ fn name_of(with: &With, usual: &str) -> Result<String, StepEnd> {
             "invalid artifact name `{name}`: the character `{bad}` is not allowed"
         ))),
         None if name.is_empty() => Err(StepEnd::failure("invalid artifact name: `name` is empty")),
-        // Each is put into a folder of its name.
+        // The name is used as a directory name on download.
         None if matches!(name, "." | "..") => Err(StepEnd::failure(format!(
             "invalid artifact name `{name}`: `.` and `..` are not allowed"
         ))),
@@ -151,7 +156,8 @@ fn name_of(with: &With, usual: &str) -> Result<String, StepEnd> {
     }
 }
 
-/// Puts the only file at the root. Returns its name; none where there is no file.
+/// Moves the tree's only file to its root. Returns the file's name, or `None` if the tree has no
+/// files.
 fn alone(folder: &mut Folder) -> Result<Option<String>, ChosenError> {
     let mut files = Vec::new();
     folder.visit(&mut |path, entry| {
@@ -168,7 +174,8 @@ fn alone(folder: &mut Folder) -> Result<Option<String>, ChosenError> {
     Ok(Some(name))
 }
 
-/// Records the artifact, and tells what it is called by.
+/// Records the artifact, and sets the step's `artifact-id`, `artifact-url` and `artifact-digest`
+/// outputs.
 async fn keep(
     state: &JobState<'_>,
     host: &mut Host<'_>,
@@ -204,7 +211,8 @@ async fn keep(
     Ok(end)
 }
 
-/// Refuses what the original refuses, so that whoever downloads it can write it.
+/// Rejects the same file names as the original action, so that the artifact can be extracted on any
+/// file system.
 fn check_names(files: &Folder) -> Result<(), ChosenError> {
     let mut bad = None;
     files.visit(&mut |path, _| {
@@ -217,7 +225,7 @@ fn check_names(files: &Folder) -> Result<(), ChosenError> {
     }
 }
 
-/// What workflows know it by.
+/// Returns the artifact ID that workflows see.
 fn number(artifact: &v1::Artifact) -> String {
     let of_forge = artifact.root_digest.strip_prefix(NUMBERED);
     of_forge.map_or_else(|| id_of(artifact).to_string(), str::to_owned)
@@ -229,7 +237,7 @@ async fn record(
     (name, taken, overwrite): (&str, &TreeSummary, bool),
 ) -> Result<v1::Artifact, StepEnd> {
     if let Some(forge) = AtForge::of(state) {
-        // The forge keeps what an attempt before has left.
+        // The forge keeps artifacts from earlier attempts, so a retry must overwrite them.
         let is_again = host.lease.attempt > 1
             || state.github_member("run_attempt").is_some_and(|it| it != "1");
         let put =
@@ -280,7 +288,8 @@ fn no_files(with: &With, name: &str, paths: &str, output: &mut StepOutput) -> Do
 
 pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let Work { state, host, output, .. } = work;
-    // Without a token the original takes those of its own run, whatever else it is told.
+    // Without a token, the original action ignores `run-id` and `repository` and uses the current
+    // run.
     let this = state.github_variables("").into_iter().collect::<BTreeMap<_, _>>();
     for (name, own) in [("run-id", "GITHUB_RUN_ID"), ("repository", "GITHUB_REPOSITORY")] {
         let other = input(with, name).filter(|other| this.get(own).is_none_or(|own| own != other));
@@ -331,7 +340,8 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
         let which = which.unwrap_or_default();
         output.warning(&format!("no artifacts{which} found in this run; nothing was downloaded"));
     }
-    // Releases before 5 put only what was asked for by name into the folder itself.
+    // Before v5, a single artifact is extracted directly into the target directory only if it was
+    // selected by name.
     let is_old = is_release(uses, &["v1", "v2", "v3", "v4"]);
     let flat = merges || wanted.is_some() || found.len() == 1 && !is_old;
     for artifact in &found {
@@ -361,7 +371,7 @@ async fn matching(
     found.map_err(|error| cache_end(&error.to_string()))?.map_err(StepEnd::failure)
 }
 
-/// The artifacts of this run.
+/// Lists the artifacts of the current run.
 async fn list(state: &JobState<'_>, host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
     if let Some(forge) = AtForge::of(state) {
         let listed = Box::pin(forge.list()).await;
@@ -377,7 +387,8 @@ async fn list(state: &JobState<'_>, host: &mut Host<'_>) -> Result<Vec<v1::Artif
     Ok(listed.map_err(failed)?.artifacts)
 }
 
-/// One that was listed, with its files where `blobs` finds them.
+/// Makes a listed artifact's files available through `blobs`, downloading them from the forge if
+/// necessary.
 async fn bring(
     state: &JobState<'_>,
     blobs: &Blobs,
@@ -429,7 +440,8 @@ async fn put(
     Ok(())
 }
 
-/// A tree with the artifact's archive. A file that was uploaded as it is stays so.
+/// Returns a tree that contains the artifact as a zip archive. An artifact uploaded with
+/// `archive: false` is returned unchanged.
 async fn packed(
     host: &Host<'_>,
     blobs: &Blobs,
@@ -449,12 +461,13 @@ async fn packed(
     blocking(save).await?
 }
 
-/// HOME of the job's steps, as they call it.
+/// Returns the value of `HOME` for the job's steps.
 fn home_of(state: &JobState<'_>, host: &Host<'_>) -> Option<PathBuf> {
     state.env.get("HOME").or_else(|| host.environment.get("HOME")).map(PathBuf::from)
 }
 
-/// The path that is written so, by its words alone: `~` is the home, as for GitHub's actions.
+/// Resolves `path` lexically against the workspace. As in GitHub's actions, a leading `~` means the
+/// home directory.
 fn absolute(path: &str, workspace: &Path, home: Option<&Path>) -> PathBuf {
     normal(&match (path.strip_prefix('~'), home) {
         (Some(rest), Some(home)) if rest.is_empty() || rest.starts_with('/') => {
@@ -464,7 +477,8 @@ fn absolute(path: &str, workspace: &Path, home: Option<&Path>) -> PathBuf {
     })
 }
 
-/// `folder`: as the pipeline says it.
+/// Builds the error for a directory that cannot be opened. `folder` is the path as written in the
+/// workflow.
 fn not_opened(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
     let folder = folder.trim();
     StepEnd::failure(if leaves_workspace(error) {

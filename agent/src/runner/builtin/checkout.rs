@@ -1,4 +1,5 @@
-//! `actions/checkout`: writes the run's source tree and a `.git` directory into the workspace.
+//! Implements `actions/checkout`: writes the run's source tree and a `.git` directory into the
+//! workspace.
 //!
 //! # Design
 //!
@@ -6,10 +7,11 @@
 //! - Git fetches anything else, as a process of the job and with the step's token. The agent never
 //!   runs Git itself in a directory that a job can write to, because Git's configuration can name
 //!   programs to run.
-//! - A job in a container uses the machine's Git, because many images have none. The container's
-//!   Git is used only if the machine's Git cannot work for the image's user.
-//! - A checkout that GitHub would take from the remote's current state starts from the run's source
-//!   too, and [`origin`] then brings it up to date. Local work thus reaches every checkout.
+//! - A job in a container uses the host's Git, because many images have none. The container's Git
+//!   is used only if the host's Git cannot run as the image's user.
+//! - A checkout that GitHub would take from the remote's current state also starts from the run's
+//!   source, and [`catch_up`] then brings it up to date. Every checkout therefore includes local
+//!   changes.
 //! - Later steps get Git settings from files, never from `GIT_CONFIG_COUNT`. simple-git 3.36.0,
 //!   which actions use, refuses to run if an action passes it an environment that sets Git
 //!   configuration through such variables.
@@ -47,7 +49,7 @@ impl Written {
     const FROM_FORGE: &str = "from-forge";
     const TRACKED: &str = "tracked";
 
-    /// As entries of the step's state.
+    /// Encodes the value as entries of the step's state.
     fn into_state(self) -> impl Iterator<Item = (String, String)> {
         let upstream = match self.upstream {
             Upstream::Forge => Some((Self::FROM_FORGE, String::new())),
@@ -72,7 +74,8 @@ impl Written {
     }
 }
 
-/// Writes what the run has brought along.
+/// Runs the in-process phase of a checkout. Writes the run's source, or only prepares the directory
+/// if Git must fetch the content.
 pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     let Work { state, host, output, .. } = work;
     let checkout = Checkout::read(state, with)?;
@@ -96,12 +99,13 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         return Ok(end);
     }
     let written = match put(state, host, &checkout, output).await {
-        // What somebody removed behind the store's back is brought anew.
+        // Retry once, which fetches again any blob that was deleted from the local store
+        // externally.
         Err(end) if end.class == Some(FailureClass::Cache) => {
             if let Ok(source) = state.spec.source.parse::<Digest>()
                 && host.blobs.fetch_tree(&source).await.is_err_and(|it| it.is_transient())
             {
-                // The farm was waited for already.
+                // The fetch has already been retried for a transient outage, so give up.
                 return Err(end);
             }
             put(state, host, &checkout, output).await?
@@ -117,7 +121,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     Ok(end)
 }
 
-/// Lets git do what is left to do, once [`run`] went well.
+/// Runs the phase of a checkout that needs Git, after [`run`] has succeeded.
 pub(super) async fn run_programs(work: Work<'_, '_, '_>, with: &With, mut end: StepEnd) -> Done {
     let checkout = Checkout::read(work.state, with)?;
     let written = Written::from_state(std::mem::take(&mut end.state));
@@ -127,7 +131,7 @@ pub(super) async fn run_programs(work: Work<'_, '_, '_>, with: &With, mut end: S
     Ok(end)
 }
 
-/// Writes the run's source and its `.git` into the workspace.
+/// Writes the run's source and its `.git` directory into the workspace.
 async fn put(
     state: &JobState<'_>,
     host: &Host<'_>,
@@ -168,7 +172,8 @@ async fn put(
         settings += &format!("[core]\n\tsshCommand = {}\n", source::quoted(&command));
     }
     if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.is_nowhere) {
-        // At the forge it may be anybody's. The name is one that nobody can have: RFC 2606.
+        // The placeholder URL could belong to anyone on the forge, so redirect it to a reserved
+        // `.invalid` host (RFC 2606).
         let made_up = source::quoted(&format!("{owner}/"));
         settings += &format!(
             "[url \"https://the-source-has-no-remote.invalid/\"]\n\tinsteadOf = {made_up}\n"
@@ -182,7 +187,7 @@ async fn put(
     };
     let lfs = checkout.lfs;
     let put = move || {
-        // Opened once: what a process of the job does to its name does not move it.
+        // Open the directory once, so that a job process cannot redirect the writes by renaming it.
         let dest = workspace.open().and_then(|root| root.make_beneath(&inside, owner))?;
         let is_reused = match repository {
             Some(_) => reuse_or_clear(&dest, &url, clean, owner)?,
@@ -245,7 +250,7 @@ async fn put(
         ));
     }
     let is_lacking = laid.is_some_and(|laid| lacks(laid, depth) || is_cut && depth.commits != 1);
-    // What an action asks for is not the workflow's to write.
+    // Do not warn inside a composite action, whose inputs the workflow's author cannot change.
     if laid.is_some_and(|laid| laid != depth) && !is_lacking && state.scope.within.is_none() {
         output.warning(&format!(
             "the checkout has more history than `fetch-depth: {}` requests; set `fetch-depth` to \
@@ -270,7 +275,7 @@ fn reuse_or_clear(
     dest.clear().map(|()| false)
 }
 
-/// Whether less came than was asked for.
+/// Whether the checkout has fewer commits or tags than requested.
 fn lacks(laid: Depth, wanted: Depth) -> bool {
     let fewer = laid.commits > 0 && (wanted.commits == 0 || wanted.commits > laid.commits);
     fewer || (wanted.tags && !laid.tags)

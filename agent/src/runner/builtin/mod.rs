@@ -1,5 +1,6 @@
-//! Actions that the agent knows itself. GitHub runs them from their repositories;
-//! here they are native code, whatever version is asked for.
+//! Built-in actions that run inside the agent process. GitHub fetches actions such as
+//! `actions/checkout` from their repositories, but the agent uses its own implementation for every
+//! requested version.
 
 mod artifacts;
 mod checkout;
@@ -21,13 +22,13 @@ use super::state::JobState;
 use crate::process::Exit;
 use steading_model::FailureClass;
 
-/// The inputs of an action, by their names in small letters.
+/// An action's inputs, keyed by lowercase name.
 type With = BTreeMap<String, String>;
 
-/// How it ended; an error where nothing of it goes on.
+/// The result of a built-in action. `Err` means that the action's remaining phases must not run.
 type Done = Result<StepEnd, StepEnd>;
 
-/// The inputs that each has, in the newest release.
+/// The valid inputs of each built-in action, as of its latest release.
 const INPUTS: [(&str, &[&str]); 8] = [
     (
         "steading/release",
@@ -125,8 +126,8 @@ const INPUTS: [(&str, &[&str]); 8] = [
     ),
 ];
 
-/// Runs the action that `uses` names. What it does here and now comes to its end, also when the step has
-/// ended: the workspace is not free before.
+/// Runs the built-in action that `uses` names. After a cancellation or timeout, waits for the
+/// action's blocking tasks, which may still be using the workspace.
 pub(super) async fn run(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let (timeout, cancel) = (work.given.timeout, work.cancel);
     let time_is_over = if_any(timeout.map(tokio::time::sleep));
@@ -141,7 +142,7 @@ pub(super) async fn run(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> 
     Err(StepEnd { exit: None, ..end_of(exit, timeout) })
 }
 
-/// What the agent does of it by itself.
+/// Runs the part of the action that executes inside the agent process.
 async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let Work { state, host, output, .. } = work.lend();
     let name = name_of(uses);
@@ -151,7 +152,7 @@ async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
                 "Unexpected input(s) '{unknown}' for `{name}`, valid inputs are ['{}']",
                 known.join("', '")
             );
-            // A mistyped `check` would let anything go live.
+            // Fail on an unknown input, because a misspelled `check` would let any release go live.
             if name == "steading/rollout" {
                 return Err(StepEnd::failure(why));
             }
@@ -184,7 +185,7 @@ async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     }
 }
 
-/// What the step spends its time on, if that is moving files.
+/// Classifies a step that mainly downloads or uploads files. Returns `None` for other steps.
 pub(super) fn moves(step: &StepSpec) -> Option<Moves> {
     let StepKind::Uses { action, .. } = &step.kind else { return None };
     match name_of(action).strip_prefix("actions/")? {
@@ -194,7 +195,8 @@ pub(super) fn moves(step: &StepSpec) -> Option<Moves> {
     }
 }
 
-/// Paths by the names that the job's container has for its folders, as on GitHub.
+/// Translates the paths that GitHub uses in job containers, such as `/__w/…` and `/github/home`, to
+/// this job's directories.
 fn as_here(state: &JobState<'_>, paths: &str) -> String {
     let repository = state.github_member("repository").unwrap_or_default();
     let name = repository.rsplit('/').next().unwrap_or_default();
@@ -213,7 +215,8 @@ fn as_here(state: &JobState<'_>, paths: &str) -> String {
     paths.lines().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// Of a container only the job's own folders are seen from here.
+/// Rejects paths outside the job's own directories, because the agent cannot access the rest of a
+/// container's file system.
 fn check_in_container(state: &JobState<'_>, with: &With) -> Result<(), StepEnd> {
     let paths = with.get("path").into_iter().flat_map(|paths| paths.lines());
     let mut paths = paths.map(|path| Path::new(path.trim().trim_start_matches('!')));
@@ -228,8 +231,8 @@ fn check_in_container(state: &JobState<'_>, with: &With) -> Result<(), StepEnd> 
     }
 }
 
-/// Runs the programs that an action needs, once [`begin`] went well. They end by themselves when
-/// they are told to.
+/// Runs the part of an action that needs external processes, after [`begin`] has succeeded. On a
+/// cancellation or timeout, this part is signalled and left to finish by itself.
 async fn run_programs(mut work: Work<'_, '_, '_>, uses: &str, with: &With, end: StepEnd) -> Done {
     let name = name_of(uses);
     if name == "actions/checkout" {
@@ -277,7 +280,7 @@ fn name_of(uses: &str) -> String {
     uses.split_once('@').map_or(uses, |(name, _)| name).trim().to_ascii_lowercase()
 }
 
-/// An input that is true or false in YAML's words.
+/// Parses a boolean input. A missing or empty input yields `default`.
 fn flag(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     match with.get(name).map(|value| value.trim().to_ascii_lowercase()).as_deref() {
         None | Some("") => Ok(default),
@@ -289,12 +292,12 @@ fn flag(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     }
 }
 
-/// An input that is given and not empty.
+/// Returns the trimmed value of an input, or `None` if it is missing or empty.
 fn input<'a>(with: &'a With, name: &str) -> Option<&'a str> {
     with.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
 }
 
-/// `1 file`, `2 files`.
+/// Formats a file count, such as `1 file` or `2 files`.
 fn files(number: impl Into<u64>) -> String {
     match number.into() {
         1 => "1 file".to_owned(),

@@ -13,16 +13,16 @@ use super::super::given::{Work, environment};
 use super::super::output::StepOutput;
 use crate::process::{Command, OutputSink, Stream, SupervisorError};
 
-/// Of what a process says on each stream, so many bytes of the end are kept.
+/// Number of trailing bytes kept from each output stream of a process.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// What is started.
+/// A helper process to start.
 pub(super) struct Start<'a> {
     pub(super) argv: Vec<String>,
-    /// Over the step's.
+    /// Variables that override the step's environment.
     pub(super) env: Vec<(String, String)>,
     pub(super) timeout: Duration,
-    /// What it says is shown only if it fails.
+    /// If true, the output is logged only if the process fails.
     pub(super) is_quiet: bool,
     pub(super) cancel: &'a CancellationToken,
 }
@@ -38,7 +38,7 @@ impl OutputSink for Heard<'_> {
         let said = &mut self.said[usize::from(stream != Stream::Out)];
         said.extend_from_slice(bytes);
         if said.len() > 2 * KEPT_BYTES_MAX {
-            // From the beginning of a line: half of a secret would not be masked.
+            // Cut at a line boundary, because a partial secret would not be masked.
             let from = said.len() - KEPT_BYTES_MAX;
             said.drain(
                 ..said[from..]
@@ -59,7 +59,7 @@ impl OutputSink for Heard<'_> {
 }
 
 impl Work<'_, '_, '_> {
-    /// The end of its standard output, if it succeeds.
+    /// Runs a helper process. On success, returns the tail of its stdout.
     pub(super) async fn run(
         &mut self,
         Start { argv, env: more, timeout, is_quiet, cancel }: Start<'_>,
@@ -93,7 +93,7 @@ impl Work<'_, '_, '_> {
         Err(end)
     }
 
-    /// What runs a line of the pipeline.
+    /// Returns the command line that runs `script` in a shell.
     pub(super) fn shell(&self, script: &str) -> Vec<String> {
         let has_bash = self.host.steps_have_bash();
         let shell: &[&str] =
@@ -102,7 +102,7 @@ impl Work<'_, '_, '_> {
     }
 }
 
-/// What runs a part of this program: see [`crate::native`].
+/// Returns the command line that runs a subcommand of the agent's own binary.
 pub(super) fn own(words: &[&str]) -> Vec<String> {
     [crate::native::PROGRAM].iter().chain(words).map(|it| (*it).to_owned()).collect()
 }

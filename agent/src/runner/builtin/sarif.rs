@@ -1,4 +1,5 @@
-//! `github/codeql-action/upload-sarif`: the results of SARIF 2.1.0 (OASIS) become annotations, and go nowhere else.
+//! Implements `github/codeql-action/upload-sarif`. The results in SARIF 2.1.0 files become
+//! annotations, and nothing is uploaded.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -18,17 +19,17 @@ use super::{Done, With, input};
 use crate::cached::platform::normal;
 use crate::workspace::Workspace;
 
-/// Of all files, bytes; and of a message.
+/// Maximum total size of the SARIF files, in bytes.
 const BYTES_MAX: u64 = 64 << 20;
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
-/// Of each text before it is masked, bytes: many results can name one.
+/// Maximum length in bytes of a string before masking. Many results can refer to the same string.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
-/// A location, its base, and that one's.
+/// Maximum length of a chain of locations linked by `uriBaseId`.
 const BASES_MAX: usize = 8;
 
 const LEVELS: [&str; 3] = ["error", "warning", "notice"];
-/// Results of each level that are kept.
+/// Maximum number of results kept for each severity level.
 const KEPT_MAX: usize = 100;
 
 pub(super) async fn upload(work: Work<'_, '_, '_>, with: &With) -> Done {
@@ -57,7 +58,8 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, with: &With) -> Done {
     Ok(StepEnd::success())
 }
 
-/// A file, or the `.sarif` files below a folder: the first of each level, and how many there are. Blocks.
+/// Reads a SARIF file, or all `.sarif` files below a directory. Returns the first results of each
+/// level and the total number of results. Performs blocking I/O.
 fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usize)> {
     let (folder, names): (_, Vec<PathBuf>) = match workspace.folder(path) {
         Ok(folder) => {
@@ -115,7 +117,8 @@ fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usiz
     Ok((all, counts.iter().sum()))
 }
 
-/// Its place among [`LEVELS`]; none for what is no finding, is gone, or was suppressed.
+/// Returns the result's index in [`LEVELS`], or `None` if the result is not a failure, is absent
+/// from the current run, or is suppressed.
 fn level(result: &Value, rule: &Value) -> Option<usize> {
     let is_suppressed = list(&result["suppressions"])
         .iter()
@@ -150,7 +153,8 @@ fn annotation(
         let chain = Vec::from_iter(std::iter::successors(Some(location), base).take(BASES_MAX));
         let path = chain.iter().rev().fold(PathBuf::new(), |base, it| {
             let uri = text(&it["uri"]).unwrap_or_default().trim_start_matches("file:");
-            // A base that is no folder of the workspace was that of the tool's container.
+            // Ignore an absolute base outside the workspace, which is a path in the tool's own
+            // container.
             let base =
                 if base.is_relative() || base.starts_with(root) { &base } else { Path::new("") };
             normal(&base.join(&*percent_decode_str(uri).decode_utf8_lossy()))
@@ -173,7 +177,8 @@ fn annotation(
     }
 }
 
-/// Section 3.11.5. Most tools double no brace where they have no arguments.
+/// Substitutes the placeholders in a message (SARIF section 3.11.5). A message without arguments is
+/// left unchanged, because most tools do not escape braces in that case.
 fn filled(mut said: &str, arguments: &[Value]) -> String {
     let mut all = String::new();
     while let Some(at) =

@@ -1,8 +1,9 @@
-//! `steading/split` divides a test suite among matrix jobs, by the times that earlier runs recorded.
+//! Implements `steading/split`, which divides a test suite among matrix jobs using the durations
+//! that earlier runs recorded.
 //!
-//! Jobs start at different times, and the recorded times can change in between. The first job's
-//! split is therefore pinned for the run, and all jobs and retries with the same list reuse it.
-//! `coverage.rs` fails the step if the jobs together would leave tests out.
+//! Jobs start at different times, and the recorded durations can change in between. The first job's
+//! split is therefore pinned for the run, and all jobs and retries with the same list of tests
+//! reuse it. The `coverage` module fails the step if the jobs together would leave tests out.
 
 mod coverage;
 
@@ -25,10 +26,11 @@ use super::{Done, With, input};
 use crate::results::one_file;
 use crate::uses::Pins;
 
-/// What is dealt, and names of the workspace that are looked at for it.
+/// Maximum number of tests to split. `ENTRIES_MAX` limits the directory entries visited while
+/// searching for test files.
 const ITEMS_MAX: usize = 100_000;
 const ENTRIES_MAX: usize = 1_000_000;
-/// Most legs, as of a matrix.
+/// Maximum number of shards, which equals the maximum size of a matrix.
 const LEGS_MAX: usize = 256;
 
 pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
@@ -122,7 +124,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     Ok(end)
 }
 
-/// Blocks.
+/// Returns the paths of the files below `root` that match `patterns`. Performs blocking I/O.
 pub(super) fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<String>> {
     let (mut folders, mut found, mut seen) = (vec![String::new()], Vec::new(), 0);
     while let Some(folder) = folders.pop() {
@@ -148,7 +150,8 @@ pub(super) fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<Strin
     Ok(found)
 }
 
-/// The shard of each item, according to the split that is pinned for the run.
+/// Returns the shard of each item, from the split that is pinned for the run. Computes and pins the
+/// split if there is none yet.
 async fn standing(
     state: &JobState<'_>,
     host: &Host<'_>,
@@ -168,7 +171,7 @@ async fn standing(
                 "Found timings from earlier runs for {timed} of {} tests",
                 items.len()
             ));
-            // By its file's name a deal tells of which list it is.
+            // Name the file after the list's hash, which ties the stored split to that list.
             let (store, list) = (store.clone(), list.clone());
             let file = blobs.put(serde_json::to_vec(&legs)?.into()).await?;
             let root = state.blocking(move || one_file(&store, &list, file)).await??.root;
@@ -195,7 +198,8 @@ async fn standing(
     Ok(legs)
 }
 
-/// Whatever is missing of it only makes the deal less even.
+/// Fetches the test durations of earlier runs. Errors are ignored, because missing data only makes
+/// the split less even.
 async fn recorded(host: &Host<'_>) -> Vec<TestCase> {
     let request = v1::ListRunArtifactsRequest { lease: Some(host.lease) };
     let found = host
@@ -212,8 +216,10 @@ async fn recorded(host: &Host<'_>) -> Vec<TestCase> {
     cases
 }
 
-/// The longest first, each to the leg that has least (Graham 1969): at most 4/3 of the best deal. What has no time
-/// is taken to be as the others. Answers also how many had one.
+/// Assigns each item to a shard, and also returns the number of items with a known duration.
+///
+/// The longest item goes first, each to the least loaded shard (Graham, 1969), which is within 4/3
+/// of the optimum. An item without a recorded duration is assumed to take the average time.
 fn deal(items: &[String], cases: &[TestCase], total: usize) -> (Vec<usize>, usize) {
     let times = times(cases);
     let time = |item: &String| {
@@ -234,7 +240,8 @@ fn deal(items: &[String], cases: &[TestCase], total: usize) -> (Vec<usize>, usiz
     (legs, known.iter().flatten().count())
 }
 
-/// Microseconds by all that a test may be called by: its file, its name, and each beginning of its class and name.
+/// Sums test durations in microseconds under every name that can select a test: its file, its name,
+/// and each prefix of its class and name.
 fn times(cases: &[TestCase]) -> HashMap<String, u64> {
     let mut runs: BTreeMap<_, Vec<u64>> = BTreeMap::new();
     cases
@@ -244,7 +251,7 @@ fn times(cases: &[TestCase]) -> HashMap<String, u64> {
         all.sort_unstable();
         (case, all[(all.len() - 1) / 2])
     }));
-    // A test of Go has the time of its subtests in its own, unless they run in parallel.
+    // A Go test's duration includes its subtests unless they run in parallel, so subtract them.
     let mut own = medians.clone();
     for ((suite, name, file), us) in &medians {
         let above = name.rmatch_indices('/').map(|(at, _)| (*suite, &name[..at], *file));
@@ -267,7 +274,8 @@ fn times(cases: &[TestCase]) -> HashMap<String, u64> {
     times
 }
 
-/// `tests/a.py::B` and `tests.a.B` are the same.
+/// Splits a test name into components and drops file extensions, so that `tests/a.py::B` equals
+/// `tests.a.B`.
 fn parts(name: &str) -> Vec<&str> {
     const ENDINGS: [&str; 14] = [
         "py", "java", "kt", "scala", "groovy", "js", "jsx", "ts", "tsx", "rb", "php", "cs", "exs",

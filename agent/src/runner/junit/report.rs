@@ -1,16 +1,18 @@
-//! One JUnit file.
+//! Parses one JUnit XML file.
 //!
-//! There is no specification. This reads what Ant's schema and its descendants have in common, and the
-//! reruns of Maven's Surefire.
+//! The format has no specification. The parser supports what Ant's schema and its descendants have
+//! in common, plus the rerun elements of Maven Surefire.
 
 use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 use steading_pipeline::job::TestCase;
 
-/// The error of a test that meson has stopped, as for another one's failure under `--maxfail`.
+/// The error text of a test that Meson interrupted, for example under `--maxfail` after another
+/// test failed.
 const STOPPED_BY_MESON: &str = "Test was interrupted by user.";
 
-/// Why CTest did not run a test that it counts as failed, and writes down as skipped.
+/// Skip messages that CTest writes for tests that could not run. CTest counts these tests as failed
+/// although it reports them as skipped.
 const NOT_RUN: [&str; 7] = [
     "Unable to find executable",
     "Required Files Missing",
@@ -21,23 +23,25 @@ const NOT_RUN: [&str; 7] = [
     "Missing Configuration",
 ];
 pub(super) const NAME_BYTES_MAX: usize = 250;
-/// Of suites within suites, so many name a test.
+/// Maximum number of nested suite names that are joined to form a test's suite name.
 const NESTED_MAX: usize = 3;
 
-/// Of one test, so many are told.
+/// Maximum number of failures recorded for one test.
 const FAILURES_MAX: usize = 20;
-/// How `unittest-xml-reporting` dates the names of its suites: `-20270104125624`.
+/// Length of the timestamp that `unittest-xml-reporting` appends to suite names, as in
+/// `-20270104125624`.
 const STAMP_DIGITS: usize = 14;
 
-/// What a report says around a test.
+/// Information about the suite that contains a test case.
 #[derive(Clone, Copy)]
 pub(super) struct Around {
     pub(super) is_first_of_suite: bool,
-    /// No other test of the suite can have its name: who meets that again meets another try.
+    /// True if test names are unique within the suite, so that a repeated name is a retry.
     pub(super) is_unique: bool,
 }
 
-/// What stands before a fault counts: a runner that was killed leaves half a file.
+/// Parses a report and calls `found` for each test case. Cases before a syntax error are still
+/// reported, because a killed test runner leaves a truncated file.
 pub(super) fn read(
     text: &str,
     found: &mut dyn FnMut(TestCase, Around),
@@ -55,7 +59,8 @@ pub(super) fn read(
             (Event::End(_), Some(case)) => {
                 case.end();
                 if let Some(test) = open.take_if(|it| it.depth == 0).and_then(Case::finish) {
-                    // A method of JUnit 5 or of Swift. With parameters, those of two methods are called alike.
+                    // A name that ends in `()` is a JUnit 5 or Swift method. Parameterized tests of
+                    // different methods can share a name.
                     let is_unique = suites.is_of_gotestsum || test.name.ends_with("()");
                     let is_first_of_suite = !std::mem::replace(&mut suites.has_tests, true);
                     found(test, Around { is_first_of_suite, is_unique });
@@ -71,25 +76,25 @@ pub(super) fn read(
     }
 }
 
-/// Those that are open.
+/// The stack of currently open `testsuite` elements.
 #[derive(Default)]
 struct Suites {
     names: Vec<String>,
-    /// The last one that a suite named: Cypress has it on an empty one alone.
+    /// The most recent `file` attribute of a suite. Cypress sets it only on an empty suite.
     file: String,
-    /// Since one began or ended.
+    /// True if a test has been reported since a suite last started or ended.
     has_tests: bool,
     is_of_gotestsum: bool,
     is_of_vitest: bool,
 }
 
 impl Suites {
-    /// Of an element outside tests. The test, where it is one.
+    /// Handles a start tag outside any test case. Returns a new case if the tag starts one.
     fn begin(&mut self, tag: &BytesStart<'_>) -> Option<Case> {
         match tag.name().as_ref() {
             "testsuites" => self.is_of_vitest = attribute(tag, "name") == "vitest tests",
             "testsuite" => {
-                // Each of its tests gets them.
+                // Limit the length, because these values are copied into every test of the suite.
                 let [name, file] = ["name", "file"].map(|name| {
                     Some(attribute(tag, name))
                         .filter(|it| (1..=2 * NAME_BYTES_MAX).contains(&it.len()))
@@ -101,7 +106,7 @@ impl Suites {
             "property" => self.is_of_gotestsum |= attribute(tag, "name") == "go.version",
             "testcase" => {
                 let (test, depth) = (self.test(tag), 1);
-                // As googletest and CTest say it.
+                // googletest and CTest report the result in attributes.
                 let status = attribute(tag, "status");
                 let (is_skipped, is_of_ctest) =
                     (matches!(&*status, "notrun" | "disabled"), status == "fail");
@@ -117,7 +122,8 @@ impl Suites {
                     ..Case::default()
                 });
             }
-            // Of a whole file that has died, as under `prove`.
+            // A failure outside any test case means that the whole test file crashed, as reported
+            // by `prove`.
             "error" | "failure" if !self.names.is_empty() => {
                 let mut case = Case { test: self.test(tag), ..Case::default() };
                 case.begin(tag);
@@ -139,7 +145,7 @@ impl Suites {
         let us = (time.parse().unwrap_or(0.0) * 1e6_f64).round() as u64;
         let file = Some(attribute(tag, "file")).filter(|it| !it.is_empty());
         let file = file.unwrap_or_else(|| self.file.clone());
-        // Node calls every class `test`.
+        // Node.js sets every class name to `test`.
         let suite = Some(attribute(tag, "classname")).filter(|it| !matches!(&**it, "" | "test"));
         let inner = &self.names[self.names.len().saturating_sub(NESTED_MAX)..];
         let suite = suite.unwrap_or_else(|| inner.join(" "));
@@ -152,27 +158,28 @@ fn undated(name: &str) -> &str {
     name.rsplit_once('-').filter(|(_, end)| is_stamp(end)).map_or(name, |(name, _)| name)
 }
 
-/// A test that is being read.
+/// Parser state for the current test case.
 #[derive(Default)]
 struct Case {
     test: TestCase,
-    /// Of the elements that are open.
+    /// Number of open elements.
     depth: usize,
     is_skipped: bool,
     /// Whether Vitest reported `time="0"`. Vitest 5.1.2 reports the tests that `--bail` left out as
     /// passes, and only the zero duration identifies them. A failed test is counted even if its
     /// duration is zero.
     is_left_out: bool,
-    /// To its end, whatever it says of skipping: with googletest that ends only a part.
+    /// True if the test ran to completion. In googletest, a skip may end only part of a test.
     has_run: bool,
-    /// pytest tells of all subtests in one case, and of each that is skipped as if it were the whole.
+    /// True if the skip may apply to only one subtest. pytest reports all subtests in one case, and
+    /// reports a skipped subtest like a skipped test.
     may_go_on: bool,
-    /// Its message only says how the program ended.
+    /// True for a CTest failure, whose message describes only how the process exited.
     is_of_ctest: bool,
     failures: Vec<Failure>,
-    /// Behind a failure.
+    /// Captured stdout and stderr that follow a failure.
     output: String,
-    /// Where text goes, until the element of that depth ends.
+    /// The buffer that receives text, and the depth of the element that is being captured.
     heard: Option<(Heard, usize)>,
 }
 
@@ -193,13 +200,14 @@ impl Case {
         self.depth += 1;
         let kind = attribute(tag, "type");
         match tag.name().as_ref() {
-            // Of doctest, which lets the test pass.
+            // A doctest warning does not fail the test.
             "failure" if kind == "WARN" || kind.starts_with("WARN_") => return,
-            // To pytest a test that is skipped can still fail in its teardown; node's `todo` may fail.
+            // An `error` overrides a skip, because a skipped pytest test can still fail in
+            // teardown. A `failure` does not, because Node.js `todo` tests may fail.
             "error" => (self.test.failed, self.is_skipped) = (true, false),
             "failure" => self.test.failed = true,
             "flakyFailure" | "flakyError" => self.test.rerun = true,
-            // Its `status` has said so before.
+            // The case's `status` attribute has already marked it as not run.
             "skipped" if self.is_skipped && NOT_RUN.contains(&&*attribute(tag, "message")) => {
                 (self.test.failed, self.is_skipped) = (true, false);
                 return;
@@ -238,7 +246,8 @@ impl Case {
         self.depth -= 1;
     }
 
-    /// None where it was skipped. Its message is whole: that is masked before it is cut.
+    /// Returns the test case, or `None` if it was skipped. The message is not truncated here,
+    /// because it must be masked first.
     fn finish(self) -> Option<TestCase> {
         if self.is_skipped && !((self.has_run || self.may_go_on) && self.test.failed) {
             return None;
@@ -260,7 +269,7 @@ impl Case {
                 _ => parts.extend([message, text]),
             }
         }
-        // CTest, meson and nextest say why nowhere else.
+        // CTest, Meson and nextest give the cause of a failure only in the captured output.
         parts.extend((is_mute || self.is_of_ctest).then(|| self.output.trim()));
         parts.retain(|it| !it.is_empty());
         Some(TestCase { message: parts.join("\n"), ..self.test })

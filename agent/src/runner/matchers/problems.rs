@@ -1,4 +1,5 @@
-//! What a step prints, held against its job's matchers, and the files that these name.
+//! Applies a job's problem matchers to a step's output, and resolves the file paths in the
+//! resulting annotations.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -13,25 +14,26 @@ use crate::mask::Secrets;
 use crate::process::Stream;
 use crate::workspace::Workspace;
 
-/// Largest file of matchers, bytes.
+/// Maximum size of a matcher file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Longest line that is looked at, bytes.
+/// Lines longer than this many bytes are not matched.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Looks at what a step prints.
+/// Scans one step's output for problems.
 #[derive(Debug, Default)]
 pub(in crate::runner) struct Problems {
     matchers: Matchers,
-    /// None: no file of the job is read.
+    /// If `None`, no matcher files are read and no paths are resolved.
     workspace: Option<Workspace>,
-    /// Where in it the source lies.
+    /// Directory of the source checkout, relative to the workspace.
     source_at: PathBuf,
-    /// Where its files are until the step is over, as far as that is there.
+    /// A directory that temporarily stands in for the workspace, such as a cached step's sandbox.
+    /// Files are looked up there first.
     instead: Option<PathBuf>,
-    /// Of each stream, the line that is not whole yet.
+    /// The incomplete last line of each stream.
     open: [String; 2],
-    /// Of each for itself, as under GitHub's runner.
+    /// Multi-line match state. As on GitHub's runner, each stream has its own.
     found: [Halves; 2],
 }
 
@@ -44,18 +46,18 @@ impl Problems {
         Self { matchers, workspace: Some(workspace), source_at, ..Self::default() }
     }
 
-    /// For [`Self::take_back`].
+    /// Returns a copy of the current matchers, for [`Self::restore`].
     pub(in crate::runner) fn heard(&self) -> Vec<Matcher> {
         self.matchers.0.lock().clone()
     }
 
-    /// From now on these look again.
+    /// Replaces the job's matchers with an earlier copy.
     pub(in crate::runner) fn take_back(&self, heard: Vec<Matcher>) {
         *self.matchers.0.lock() = heard;
     }
 
-    /// Takes text of one stream; returns the problems that it tells. A pattern may part a secret, so
-    /// these are masked before.
+    /// Consumes text from one stream and returns the problems found. Lines are masked before
+    /// matching, because a capture group could split a secret.
     pub(in crate::runner) fn text(
         &mut self,
         stream: Stream,
@@ -75,7 +77,7 @@ impl Problems {
                 continue;
             }
             let line = std::mem::take(open);
-            // One that is cut before it is masked may end in half a secret.
+            // Skip overlong lines. Truncating before masking could leave part of a secret.
             if line.len() <= LINE_BYTES_MAX {
                 for line in secrets.mask(&line).trim_end_matches(['\r', '\n']).split('\r') {
                     problems.extend(self.matchers.read(line, &mut self.found[stream as usize]));
@@ -88,13 +90,14 @@ impl Problems {
         problems
     }
 
-    /// Those of a last line without an end.
+    /// Matches the stream's last line if it has no line ending.
     pub(in crate::runner) fn end(&mut self, stream: Stream, secrets: &Secrets) -> Vec<Annotation> {
         let end = if self.open[stream as usize].is_empty() { "" } else { "\n" };
         self.text(stream, end, secrets)
     }
 
-    /// Adds the matchers of a file, as the step calls it; or else removes them.
+    /// Adds the matchers in the file `path`, or removes them if `adds` is false. `path` is as seen
+    /// by the step.
     pub(in crate::runner) fn read_file(&self, path: &str, adds: bool) -> Result<(), String> {
         let Some(workspace) = &self.workspace else { return Ok(()) };
         let path = &as_steps_call(workspace, Path::new(path.trim()));
@@ -116,7 +119,8 @@ impl Problems {
         self.instead = folder;
     }
 
-    /// What the repository calls a file that a command names by its whole path; others stay as they are.
+    /// Converts an absolute path in the workspace to a path relative to the source checkout. Other
+    /// paths are returned unchanged.
     pub(in crate::runner) fn in_source(&self, file: &str) -> String {
         let inside = self.workspace.as_ref().and_then(|workspace| {
             let path = as_steps_call(workspace, Path::new(file));
@@ -126,7 +130,8 @@ impl Problems {
         inside.filter(|it| !it.is_empty()).unwrap_or_else(|| file.to_owned())
     }
 
-    /// Opens a file that the step knows so. What it was not given the job has all the same.
+    /// Opens a file by the path that the step uses. Falls back to the job's workspace if the file
+    /// is not in the step's sandbox.
     fn file(&self, workspace: &Workspace, path: &Path) -> io::Result<File> {
         let inside = path.strip_prefix(&workspace.seen().workspace).unwrap_or(path);
         let (folder, name) =
@@ -140,13 +145,14 @@ impl Problems {
         }
     }
 
-    /// Names the problem's file from the workspace on; one that is not there, or elsewhere, is none.
+    /// Makes the problem's file path relative to the source checkout. Clears the path if the file
+    /// does not exist in the workspace.
     fn in_workspace(&self, workspace: &Workspace, problem: &mut Annotation) {
         let root = &workspace.seen().workspace;
         problem.file = problem.file.take().and_then(|file| {
             let file = as_steps_call(workspace, Path::new(&file));
             let inside = file.strip_prefix(root).unwrap_or(&file);
-            // `a/../b` is `b`.
+            // Resolve `..` components lexically.
             let mut parts = Vec::new();
             for part in inside.components() {
                 match part {

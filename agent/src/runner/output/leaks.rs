@@ -1,6 +1,7 @@
-//! Looks for leaks: output with commands and secrets, in random pieces over two streams.
+//! A randomized test that secrets never reach the log. It writes commands and secrets in random
+//! chunks to both streams.
 //!
-//! `STEADING_LEAKS_SECONDS` says for how long, `STEADING_LEAKS_SEED` where to begin.
+//! `STEADING_LEAKS_SECONDS` sets the duration, and `STEADING_LEAKS_SEED` sets the first seed.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -10,10 +11,11 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
 use super::*;
 
-/// How long an ordinary test run looks, seconds.
+/// Default test duration, in seconds.
 const SECONDS: u64 = 2;
 
-/// How much of a secret is too much, characters: less is found by chance.
+/// A fragment of a secret with this many characters counts as a leak. Shorter fragments occur by
+/// chance.
 const PART_CHARS: usize = 8;
 
 #[test]
@@ -32,7 +34,7 @@ fn no_secret_leaks_however_the_output_is_cut() {
     println!("{played} steps, no leak");
 }
 
-/// One step with its own secrets.
+/// Simulates one step with random secrets, and asserts that none leaks.
 fn play(seed: u64) {
     let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let known: Vec<String> = (0..dice.below(3)).map(|_| secret(&mut dice)).collect();
@@ -43,7 +45,8 @@ fn play(seed: u64) {
     let logs = JobLogs::new(dir.path().into());
     let mut output = StepOutput::new(logs, 0, secrets, dice.below(2) == 0);
 
-    // What each stream still has to write; a value may be said once its mask has been written.
+    // Bytes that each stream has yet to write. A value may be printed once its `add-mask` command
+    // has been written.
     let mut pending: [Vec<u8>; 2] = Default::default();
     let mut shown = Vec::new();
     let (mut masked, mut to_mask) = (known, found);
@@ -52,13 +55,14 @@ fn play(seed: u64) {
         if dice.below(6) == 0
             && let Some(value) = to_mask.pop()
         {
-            // At the beginning of a line, wherever the other stream is.
+            // Start the command on a new line of this stream, regardless of the other stream's
+            // position.
             let line_end = ["\n", "\r", "\r\n"][dice.below(3)];
             let data = value.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
             let begin = if pending[stream].is_empty() { "\n" } else { line_end };
             let command = format!("{begin}::add-mask::{data}{line_end}");
             pending[stream].extend_from_slice(command.as_bytes());
-            // Written before anything that follows, on either stream.
+            // Write the command before any later output on either stream.
             write_all(&mut output, &mut pending, &mut dice);
             masked.push(value);
         } else {
@@ -75,7 +79,7 @@ fn play(seed: u64) {
     let texts = said.annotations.into_iter().flat_map(|a| [Some(a.message), a.title, a.file]);
     let annotations = texts.flatten().collect::<Vec<_>>().join("\n");
     let errors = said.errors.join("\n");
-    // Nor a part of one.
+    // Fragments of a secret must not appear either.
     let parts = masked.iter().flat_map(|secret| secret.lines()).flat_map(|line| {
         let at: Vec<usize> = line.char_indices().map(|(at, _)| at).chain([line.len()]).collect();
         at.windows(PART_CHARS + 1)
@@ -92,7 +96,8 @@ fn play(seed: u64) {
     }
 }
 
-/// Something of a step's output, perhaps with a secret in it, whose spelling joins `shown`.
+/// Appends random output to `out`. If the output includes a secret, adds the form that was printed
+/// to `shown`.
 fn say(masked: &[String], out: &mut Vec<u8>, shown: &mut Vec<String>, dice: &mut Dice) {
     let begin = ["", "", "\n", "\r", "\n::notice::", "\n::error file=a::", "\n::group::"];
     out.extend_from_slice(begin[dice.below(begin.len())].as_bytes());
@@ -105,7 +110,8 @@ fn say(masked: &[String], out: &mut Vec<u8>, shown: &mut Vec<String>, dice: &mut
             let lines: Vec<&str> = secret.lines().collect();
             let text = if dice.below(2) == 0 { secret } else { lines[dice.below(lines.len())] };
             let spelled = spell(text, dice);
-            // A command is no longer one whose data are broken over lines.
+            // A multi-line value ends any command that it appears in, and its remaining lines are
+            // plain text.
             out.extend_from_slice(spelled.as_bytes());
             shown.push(spelled);
         }
@@ -114,7 +120,7 @@ fn say(masked: &[String], out: &mut Vec<u8>, shown: &mut Vec<String>, dice: &mut
     out.extend_from_slice(end[dice.below(end.len())].as_bytes());
 }
 
-/// As programs write it, by other means than the product's.
+/// Encodes `text` in a random format, independently of the masking code under test.
 fn spell(text: &str, dice: &mut Dice) -> String {
     let hex = |text: &str| {
         text.bytes().fold(String::new(), |mut out, byte| {
@@ -143,13 +149,13 @@ fn spell(text: &str, dice: &mut Dice) -> String {
     }
 }
 
-/// 8 to 40 characters, at times in lines.
+/// Generates a secret of one or more lines, each with 8 to 40 random characters.
 fn secret(dice: &mut Dice) -> String {
     let chars: Vec<char> = "abcdefgh0123456789ABC+/=&<>'\"\\ %$é€:#".chars().collect();
     let line = |dice: &mut Dice| -> String {
         let length = 8 + dice.below(33);
         let inner: String = (0..length).map(|_| chars[dice.below(chars.len())]).collect();
-        // Blanks around a secret are no part of it.
+        // Add fixed ends, because surrounding whitespace is not part of a secret.
         format!("x{inner}y")
     };
     (0..1 + dice.below(2) * dice.below(3)).map(|_| line(dice)).collect::<Vec<_>>().join("\n")
@@ -174,7 +180,7 @@ fn write_all(output: &mut StepOutput, pending: &mut [Vec<u8>; 2], dice: &mut Dic
     }
 }
 
-/// Xorshift.
+/// A xorshift random number generator.
 struct Dice(u64);
 
 impl Dice {

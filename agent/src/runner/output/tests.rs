@@ -1,4 +1,4 @@
-//! What becomes of a step's output.
+//! Tests of workflow commands, masking and stream merging in a step's output.
 
 use Stream::{Err, Out};
 
@@ -176,7 +176,7 @@ fn both(input: &[(Stream, &str)]) -> (String, Said) {
     (log(&dir), said)
 }
 
-/// Of a job with the secret `hidden`.
+/// Creates the output sink for a job that has the secret `hidden`.
 fn output() -> (tempfile::TempDir, StepOutput) {
     let dir = tempfile::tempdir().unwrap();
     let secrets = Secrets::default();

@@ -1,3 +1,5 @@
+//! Checks that `hashFiles` does not block the async runtime.
+
 use super::*;
 
 #[tokio::test]
@@ -19,7 +21,7 @@ async fn others_go_on_while_files_are_hashed() {
     let text = Text { value: hash("large") + &hash("none"), line: 1, column: 1 };
     let hash = state.evaluate(|state| state.text(&text, &contexts).unwrap_or_default());
     tokio::pin!(hash);
-    // There is one thread for all.
+    // The test runtime has one thread, so the second branch runs only if hashing yields.
     tokio::select! {
         biased;
         _ = &mut hash => panic!("nothing else could run meanwhile"),

@@ -1,4 +1,5 @@
-//! The agent's end of what [`crate::hooks`] ask. Whoever asks is a process of the job.
+//! The agent's side of a connection from [`crate::github_runner_hooks`]. The client is always a
+//! process of the job.
 
 use std::io;
 use std::sync::Arc;
@@ -17,21 +18,22 @@ use crate::process::{OutputSink, Stream};
 
 pub(super) const SOCKET: &str = "hooks.sock";
 
-/// Largest question, bytes: one has a step's environment, of which the kernel takes no more.
+/// Size limit in bytes and timeout for reading a request. A request can contain a step's
+/// environment, which the kernel limits to the same size.
 const QUESTION_BYTES_MAX: u64 = 2 << 20;
 const QUESTION_MAX: Duration = Duration::from_secs(30);
 
-/// Output that waits for a runner that does not read, bytes. Beyond it all the rest is dropped: the gap may
-/// have said what is to be masked.
+/// Maximum amount of output buffered for a runner that is not reading, in bytes. After an overflow,
+/// all further output is dropped, because the gap may have contained `add-mask` commands.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
 
-/// Somebody who has asked.
+/// A connection from a hook that has sent its request.
 pub(super) struct Asker {
     from: BufReader<OwnedReadHalf>,
     to: OwnedWriteHalf,
 }
 
-/// What is told to an [`Asker`] before the end. Clones share it.
+/// Buffers output frames for a [`HookConnection`]. Clones share the buffer.
 #[derive(Clone, Default)]
 pub(super) struct Told(Arc<(Mutex<Vec<u8>>, Notify)>, Arc<AtomicBool>);
 
@@ -44,8 +46,8 @@ impl Asker {
         Ok((Self { from, to }, serde_json::from_slice(&line)?))
     }
 
-    /// Passes on what the work tells, then its end. `gone` is cancelled where nobody listens any more; the work
-    /// comes to its end all the same.
+    /// Runs `work`, and streams its output and then its result to the hook. If the hook
+    /// disconnects, `gone` is cancelled, but `work` still runs to completion.
     pub(super) async fn answer(
         mut self,
         (told, gone): (&Told, &CancellationToken),
@@ -71,7 +73,8 @@ impl Asker {
         let listens = async {
             tokio::select! {
                 () = pass_on => (),
-                // It says nothing more, so this is its end.
+                // The hook sends nothing after its request, so this read completes only when it
+                // disconnects.
                 _ = self.from.read_u8() => (),
             }
             gone.cancel();
@@ -89,7 +92,7 @@ impl Told {
         self.1.load(Ordering::Relaxed)
     }
 
-    /// As an annotation of the job.
+    /// Sends `why` as an error annotation, and returns a failed result.
     pub(super) fn error(&self, why: &str) -> End {
         let why = why.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
         self.frame(

@@ -1,5 +1,8 @@
-//! The container hooks of GitHub's runner (its ADR 1891), carried out with the job's own containers: so these have
-//! its limits, hear of its lease, and go with it however the runner ends.
+//! Implements the container hooks of GitHub's runner (its ADR 1891) with the agent's own container
+//! support.
+//!
+//! The containers therefore get the job's resource limits, follow its lease, and are removed with
+//! the job however the runner exits.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,25 +22,25 @@ use crate::results::{Admission, pass_by_proxies};
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 
-/// Where the runner mounts its `externals`.
+/// The path at which the runner mounts its `externals` directory in containers.
 const EXTERNALS: &str = "/__e/";
 
-/// Who hears of a hook's work, and whether anybody still does.
+/// A hook's output sink, and a token that is cancelled when the hook disconnects.
 type Asked<'a> = (&'a Told, &'a CancellationToken);
 
 pub(super) struct Contained<'a> {
     containers: &'a mut JobContainers,
     workspace: &'a Workspace,
-    /// The runner's, beside which images are built.
+    /// A second handle to the runner's supervisor, used to build images.
     supervisor: Supervisor,
-    /// Of processes on the machine.
+    /// The environment of processes on the host.
     environment: BTreeMap<String, String>,
-    /// What the job's container was asked to have; none before that.
+    /// The job container's environment variables. `None` before `prepare_job`.
     variables: Option<BTreeMap<String, String>>,
     has_door: bool,
 }
 
-/// What one step has: others may run beside it.
+/// The handles that one step uses. Each step has its own, so that steps can run concurrently.
 struct Step<'a> {
     containers: JobContainers,
     workspace: &'a Workspace,
@@ -46,7 +49,8 @@ struct Step<'a> {
     variables: BTreeMap<String, String>,
 }
 
-/// A container or a step in one. The runner writes `null` for what is not there.
+/// The hook arguments that describe a container or a step. The runner sends `null` for absent
+/// values.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Args {
@@ -93,7 +97,8 @@ impl<'a> Contained<'a> {
         Self { containers, workspace, supervisor, environment, variables: None, has_door: false }
     }
 
-    /// `names`: of the job's services, if they are known.
+    /// Executes one container hook command. `names` lists the job's services, if their names are
+    /// known.
     pub(super) async fn obey(
         this: &Mutex<Self>,
         mut input: Value,
@@ -118,7 +123,7 @@ impl<'a> Contained<'a> {
                 ("run_container_step", Ok(args)) => {
                     Box::pin(step().await?.action(args, admission, asked)).await
                 }
-                // They go with the job.
+                // Only print the service logs. The containers are removed when the job ends.
                 ("cleanup_job", _) => {
                     let said = this.lock().await.containers.told().await;
                     said.iter().for_each(|said| asked.0.line(said));
@@ -153,7 +158,8 @@ impl<'a> Contained<'a> {
             return Err("the job's containers have already been created".to_owned());
         }
         self.variables = Some(args.container.as_ref().map(|it| it.variables()).unwrap_or_default());
-        // An expression may stand for several, or leave one out. Most are called as their image is.
+        // An expression can add or omit services, so the names may not match. Fall back to the
+        // image name, which most workflows use as the service name.
         let are_named = names.len() == args.services.len();
         let name = |(at, service): (usize, &Args)| match names.get(at).filter(|_| are_named) {
             Some(name) => name.clone(),
@@ -177,7 +183,7 @@ impl<'a> Contained<'a> {
         }
         let mut is_alpine = false;
         if let Some(container) = &mut self.containers.steps {
-            // Without a way to our cache it has GitHub's.
+            // If the port cannot be forwarded, steps use GitHub's cache instead.
             self.has_door = container.open_door(admission.port(), self.workspace).await.is_ok();
             let argv = ["/bin/sh", "-c", "[ -e /etc/alpine-release ]"].map(str::to_owned).into();
             let command = Command { argv, cwd: "/".into(), ..Command::default() };
@@ -206,7 +212,7 @@ impl Step<'_> {
             Some(file) => self.build(file, (told, gone)).await?,
             None => args.image.clone().unwrap_or_default(),
         };
-        // The engine's socket it gets anyway.
+        // Take only the `/github/` mounts. The engine's socket is always mounted.
         let folders = args
             .system_mount_volumes
             .iter()
@@ -228,7 +234,7 @@ impl Step<'_> {
         end
     }
 
-    /// Answers what the image is called.
+    /// Builds an action's image from the Dockerfile `file`, and returns the image ID.
     async fn build(&mut self, file: &Path, (told, gone): Asked<'_>) -> Result<String, String> {
         struct Built(Vec<u8>, Told);
         impl OutputSink for Built {
@@ -262,7 +268,7 @@ impl Step<'_> {
     }
 }
 
-/// Runs a step in a container, on top of these variables.
+/// Runs a step in a container. The step's own environment variables override `variables`.
 async fn run(
     container: &mut Container,
     (mut argv, variables, args): (Vec<String>, BTreeMap<String, String>, Args),
@@ -282,7 +288,8 @@ async fn run(
     }
     let mut env = env.into_iter().collect();
     pass_by_proxies(&mut env);
-    // This program stands in its place, and may not run there.
+    // The runner's `node` is the agent's wrapper, which may not run in the container. Use the real
+    // binary.
     if let Some(program) =
         argv.first_mut().filter(|it| it.starts_with(EXTERNALS) && !it.contains("_alpine/"))
         && let Some(folder) = program.strip_suffix(NODE)

@@ -20,14 +20,14 @@ use super::super::job::Job;
 use super::{Hired, Place, Said, cancelled, known, not_had, not_prepared};
 use crate::runner::JobEnd;
 
-/// The one file that `stead bridge runner` makes of a program.
+/// The file name under which `stead bridge runner` stores the runner's binary.
 const PROGRAM: &str = "runner";
 
-/// How often the agent asks the forge whether the job was cancelled. Gitea 1.25.5 deletes an
-/// ephemeral runner on cancellation instead of notifying it.
+/// Interval for checking whether the forge has cancelled the job. Gitea 1.25.5 deletes an ephemeral
+/// runner on cancellation instead of notifying it.
 const ASK: Duration = Duration::from_secs(3);
 
-/// How long it is tried to tell the forge of a runner that was killed.
+/// Timeout for reporting a killed runner to the forge.
 const TELL_MAX: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(
@@ -56,7 +56,7 @@ pub(super) async fn run(
         while !runner.update_log((task, 0), &[], false).await.is_err_and(|error| error.is_gone()) {
             tokio::time::sleep(ASK).await;
         }
-        // Where it has ended the job itself, it is gone by then.
+        // If the runner finished the job itself, this delay gives it time to exit.
         tokio::time::sleep(ASK).await;
         cancelled(format!("{forge} ended the job"))
     };
@@ -72,7 +72,7 @@ pub(super) async fn run(
         match why {
             Err(exit) => (exit, None),
             Ok(end) => {
-                // If it is gone, who runs it says so.
+                // Ignore errors: `running` reports a lost supervisor.
                 let _ = lease.fence().await;
                 (running.await, Some(end))
             }
@@ -95,13 +95,13 @@ pub(super) async fn run(
             };
             runner.update_task(&state, &BTreeMap::new()).await
         };
-        // Else the forge finds out by itself, in a quarter of an hour.
+        // If this fails, the forge times the job out after about 15 minutes.
         let _ = tokio::time::timeout(TELL_MAX, told).await;
     }
     end
 }
 
-/// Writes what the runner reads, and answers how it is started.
+/// Writes the runner's configuration files, and returns its command line.
 fn arguments(
     forge: Forge,
     place: &Place<'_>,
@@ -113,7 +113,8 @@ fn arguments(
         io::Result::Ok(path.to_string_lossy().into_owned())
     };
     let (root, label) = (place.root(), format!("{label}:host"));
-    // JSON is YAML. Its own cache would go with the job.
+    // JSON is valid YAML. The runner's cache server is disabled, because its contents would be
+    // deleted with the job.
     let mut config =
         json!({"cache": {"enabled": false}, "host": {"workdir_parent": root.join("work")}});
     let program = root.join(PROGRAM).to_string_lossy().into_owned();
@@ -128,7 +129,8 @@ fn arguments(
         return Ok([program].into_iter().chain(words.map(str::to_owned)).chain(token).collect());
     }
     let me = json!({"id": id, "uuid": uuid, "token": token, "address": server, "labels": [label], "ephemeral": true});
-    // It makes a lock beside that file, so in a folder of its own.
+    // The runner creates a lock file next to this file, so the directory must be writable by the
+    // runner.
     let file = place.workspace.dir().join(".runner");
     std::fs::write(&file, me.to_string())?;
     if let Some((user, group)) = place.workspace.user() {
@@ -138,7 +140,8 @@ fn arguments(
     Ok(vec![program, "daemon".to_owned(), "-c".to_owned(), put("runner.yml", config.to_string())?])
 }
 
-/// Both say `task 6 repo is …` when they have one.
+/// Extracts the task ID from the line `task 6 repo is …`, which both runners log when they accept a
+/// task.
 fn task_of(line: &str) -> Option<i64> {
     line.split_once("task ")?.1.split_once(" repo is ")?.0.parse().ok()
 }

@@ -1,7 +1,8 @@
-//! GitHub's own runner, unmodified, for one job.
+//! Runs GitHub's unmodified runner for one job.
 //!
-//! Its *job started* hook asks whether the job may run here. A refusal does not end that hook, since steps for
-//! failures would follow it: the runner is ended instead, and the hook with it.
+//! The runner's job-started hook checks with the agent whether the job may run here. If the job is
+//! rejected, the hook blocks instead of failing, because the runner would still execute steps with
+//! `if: failure()`. The agent stops the runner instead.
 
 use std::fs;
 use std::io;
@@ -37,37 +38,40 @@ use crate::runner::JobEnd;
 use crate::supervisor::tree::{descendants, signal_all};
 use crate::workspace::Workspace;
 
-/// Not `run.sh`, which hides how it ended.
+/// The runner's binaries. The listener is started directly, because `run.sh` hides its exit code.
 const LISTENER: &str = "bin/Runner.Listener";
 const WORKER: &str = "bin/Runner.Worker";
 
-/// The listener's exit code where GitHub finds it too old.
+/// The listener's exit code when GitHub rejects its version as too old.
 const TOO_OLD: i32 = 7;
 
-/// This program, among the job's files.
+/// File name of the `stead` binary in the job's shared directory.
 const PROGRAM: &str = "stead";
 
-/// Questions that are answered at once.
+/// Maximum number of hook requests handled concurrently.
 const QUESTIONS_MAX: usize = 16;
 
-/// After INT to the listener: until the step hears of it too, which the runner tells only the step's shell, and
-/// until all is killed. A machine that is about to go has less time.
+/// Delays after sending SIGINT to the listener. After the first, the step's processes are also
+/// interrupted, because the runner signals only the step's shell. After the grace period, all
+/// processes are killed. The grace period is shorter during a shutdown.
 const STEP_HEARS: Duration = Duration::from_millis(750);
 const GRACE: Duration = Duration::from_secs(15);
 const GRACE_LEAVING: Duration = Duration::from_secs(3);
 
-/// A copy of this program that jobs can be given a link to: its own file may be out of their reach, or replaced.
+/// A copy of the `stead` binary that can be hard-linked into jobs. The original may be inaccessible
+/// to job users, or replaced by an upgrade.
 #[derive(Debug, Default)]
 pub(in crate::session) struct Program(OnceCell<PathBuf>);
 
-/// What the hooks of one runner are served with.
+/// The state for serving one runner's hook requests.
 struct Hooks<'a> {
     hired: Hired<'a>,
     job: &'a Job,
     door_token: Option<&'a str>,
-    /// Only the first question counts: a later one could be the job's own.
+    /// Set by the first job-started request. Later ones are rejected, because the job itself could
+    /// forge them.
     is_asked: AtomicBool,
-    /// There once the job may run.
+    /// Set once the job has been admitted.
     admission: OnceLock<Admission>,
     refusal: watch::Sender<Option<JobEndKind>>,
     contained: Mutex<Contained<'a>>,
@@ -92,7 +96,8 @@ pub(super) async fn run(
         Err(error) => return not_prepared(&error),
     };
     variables.push(("ACTIONS_RUNNER_INPUT_JITCONFIG".to_owned(), registration.config.clone()));
-    // Nothing is known of its steps, so tools are told nothing but where it is. Without it they do, too.
+    // The job's steps are unknown, so build tools get only the cache proxy's address. The job also
+    // works without the proxy.
     let door = async { place.door?.open(|_, _| std::future::ready(Ok(()))).await.ok() }.await;
     variables.extend(door.iter().flat_map(|door| door.variables()));
     let argv = vec![place.root().join(LISTENER).to_string_lossy().into_owned(), "run".to_owned()];
@@ -110,7 +115,7 @@ pub(super) async fn run(
     let (lease, tree) = (supervisor.lease(), supervisor.id().map(|id| Pid::from_raw(id as i32)));
     let (has_job, result) = (AtomicBool::new(false), watch::Sender::new(None));
     let mut said = Said::new(hired.logs, &registration.config, |line: &str| {
-        // The job's name is in both lines, and may look like the other one.
+        // Both status lines contain the job's name, which could imitate the completion message.
         if line.contains("Z: Running job: ") && !has_job.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -122,7 +127,7 @@ pub(super) async fn run(
     let ending = async {
         let is_at_work =
             || hooks.is_asked.load(Ordering::Relaxed) || !find(tree, WORKER).is_empty();
-        // It would keep its slot for days.
+        // A runner that does not exit after its job could occupy the slot for days.
         let lingers = async {
             let result = known(&result).await;
             tokio::time::sleep(Duration::from_millis(hired.spec.idle_ms.unwrap_or_default())).await;
@@ -140,14 +145,14 @@ pub(super) async fn run(
             (class, message) = known(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..JobEnd::failed(class, message) },
             end = hired.dismissed(job, is_at_work) => end,
         });
-        // The listener alone: then it tells GitHub, and runs no further step.
+        // Signal only the listener, which then notifies GitHub and starts no further step.
         signal_all(&find(tree, LISTENER), Signal::SIGINT);
         tokio::time::sleep(STEP_HEARS).await;
         if hooks.admission.get().is_some() {
             interrupt.cancel();
         }
         tokio::time::sleep(if hired.held.is_leaving() { GRACE_LEAVING } else { GRACE }).await;
-        // If it is gone, who runs the listener says so.
+        // Ignore errors: the future that runs the listener reports a lost supervisor.
         let _ = lease.fence().await;
         std::future::pending::<()>().await;
     };
@@ -159,7 +164,7 @@ pub(super) async fn run(
             () = ending => unreachable!("it waits for ever"),
         }
     };
-    // What a hook has begun comes to its end: containers that were made have to go again.
+    // Finish the requests in progress, so that the containers they created can be removed.
     let serve = async {
         let mut asked = FuturesUnordered::new();
         loop {
@@ -168,7 +173,7 @@ pub(super) async fn run(
                 Some(()) = asked.next() => (),
                 came = listener.accept(), if asked.len() < QUESTIONS_MAX => match came {
                     Ok((stream, _)) => asked.push(hooks.answer(stream, &over)),
-                    // No more files may be open.
+                    // The process has probably run out of file descriptors.
                     Err(_) => tokio::time::sleep(STEP_HEARS).await,
                 },
             }
@@ -180,7 +185,7 @@ pub(super) async fn run(
     drop(said);
     let result = result.send_replace(None);
     match (why.into_inner(), exit, result.as_deref()) {
-        // It came too late to change anything.
+        // The job succeeded, so a stop request came too late to matter.
         (_, Ok(exit), Some("Succeeded" | "SucceededWithIssues")) if !exit.fenced => JobEnd::empty(),
         (Some(end), ..) => end,
         (None, Ok(Exit { code: Some(TOO_OLD), .. }), _) => {
@@ -199,7 +204,7 @@ pub(super) async fn run(
 }
 
 impl Hooks<'_> {
-    /// `over`: the runner has ended.
+    /// Handles one hook connection. `over` is cancelled when the runner has exited.
     async fn answer(&self, stream: UnixStream, over: &CancellationToken) {
         let Some(Ok((asker, question))) = over.run_until_cancelled(Asker::hear(stream)).await
         else {
@@ -280,7 +285,7 @@ impl Hooks<'_> {
     }
 }
 
-/// Processes below this one that run a program of the runner's, or a script of its name.
+/// Returns the descendants of `tree` that run `program`, as a binary or as a script.
 fn find(tree: Option<Pid>, program: &str) -> Vec<Pid> {
     let runs = |pid: &Pid| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -289,8 +294,8 @@ fn find(tree: Option<Pid>, program: &str) -> Vec<Pid> {
     tree.into_iter().flat_map(descendants).filter(runs).collect()
 }
 
-/// Puts our hooks beside the runner and this program in the place of its nodes, before anything of the job runs.
-/// Answers the variables by which it finds them.
+/// Installs the hooks, and replaces the runner's `node` binaries with the wrapper. This happens
+/// before any of the job's code runs. Returns the environment variables that configure the hooks.
 async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(String, String)>> {
     let data_dir = hired.agent.config.data_dir.clone();
     let copy =
@@ -302,7 +307,8 @@ async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(Str
         fs::hard_link(&program, workspace.outside(&workspace.shared_file(PROGRAM)))?;
         for external in fs::read_dir(workspace.dir().join("externals")).into_iter().flatten() {
             let node = external?.path().join("bin").join(NODE);
-            // Those for musl run in containers alone, where the agent sets their variables.
+            // Skip the musl builds. They run only in containers, where the agent sets their
+            // variables directly.
             if !node.to_string_lossy().ends_with("_alpine/bin/node")
                 && node.symlink_metadata().is_ok()
             {
@@ -337,7 +343,7 @@ fn make_listable(workspace: &Workspace) -> io::Result<()> {
         for (folder, mode) in workspace.root().ancestors().zip([0o750, 0o755, 0o755]) {
             fs::set_permissions(folder, fs::Permissions::from_mode(mode))?;
         }
-        // In a `/tmp` of the job's own the way there is made anew.
+        // If the path lies under the job's private `/tmp`, recreate its ancestors there.
         let way = workspace.root().ancestors().filter(|it| !it.ends_with("tmp"));
         for folder in way.filter_map(|it| Some(workspace.outside(it)).filter(|own| own != it)) {
             fs::create_dir_all(&folder)?;
@@ -347,7 +353,7 @@ fn make_listable(workspace: &Workspace) -> io::Result<()> {
     Ok(())
 }
 
-/// Blocks.
+/// Copies the running binary into the data directory. This function blocks.
 fn copy_program(data_dir: &Path) -> io::Result<PathBuf> {
     let mut copy = tempfile::NamedTempFile::new_in(data_dir)?;
     io::copy(&mut fs::File::open("/proc/self/exe")?, copy.as_file_mut())?;

@@ -1,7 +1,9 @@
-//! Jobs that a bridge hired: the agent is a runner of a forge's CI.
+//! Runs the jobs that a bridge provisions, in which the agent acts as an ephemeral runner for a
+//! forge's CI.
 //!
-//! It starts the forge's own runner (`github`, `gitea`), or runs the forge's job as any other and reports it there
-//! (`task`). Either way the leader is asked for a registration first, and told before the first step.
+//! The agent either starts the forge's official runner (`github`, `gitea`), or runs the forge's job
+//! itself and reports progress to the forge (`task_reporter`). In both cases, the agent first gets
+//! a runner registration from the leader, and notifies the leader before the first step.
 
 mod asked;
 mod contained;
@@ -40,13 +42,14 @@ use crate::workspace::Workspace;
 pub(super) use github::Program;
 pub(super) use task::Reporter;
 
-/// How long coordinators or their forge may be away: about as long as a forge waits for its runner.
+/// How long to retry while the coordinators or the forge are unreachable. A forge waits about this
+/// long for its runner.
 const AWAY_MAX: Duration = Duration::from_secs(600);
 
-/// Of a runner's output, so long a line is looked at, bytes.
+/// Lines of the runner's output are split once they exceed this length, in bytes.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-/// An attempt of a hired job.
+/// The context of one attempt of an ephemeral runner job.
 #[derive(Clone, Copy)]
 pub(super) struct Hired<'a> {
     pub(super) agent: &'a Agent,
@@ -55,17 +58,18 @@ pub(super) struct Hired<'a> {
     pub(super) logs: &'a JobLogs,
 }
 
-/// Where a forge's own runner runs.
+/// The environment in which a forge's official runner executes.
 pub(super) struct Place<'a> {
     pub(super) supervisor: &'a mut Supervisor,
     pub(super) containers: &'a mut JobContainers,
     pub(super) workspace: &'a Workspace,
-    /// What the runner, and so every step, begins with.
+    /// The base environment variables of the runner, and therefore of every step.
     pub(super) environment: std::collections::BTreeMap<String, String>,
     pub(super) door: Option<&'a JobDoor>,
 }
 
-/// Runs the forge's own runner for one job, as the one step of this one.
+/// Runs the forge's official runner for one forge job. The runner appears as the only step of the
+/// Steading job.
 pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) -> JobEnd {
     let Hired { agent, held, spec, .. } = hired;
     let running = v1::StepProgress {
@@ -75,7 +79,7 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
         ..v1::StepProgress::default()
     };
     agent.tell_step(held, running.clone());
-    // Side by side: one waits for the disk, the other for the forge.
+    // Run both concurrently, because one waits for the disk and the other for the forge.
     let ready = async { tokio::try_join!(lay_out(job, place.workspace), hired.enlist()) };
     let mut end = match (hired.unless_unwanted(ready).await, spec.forge.parse()) {
         (Err(end), _) => *end,
@@ -87,7 +91,7 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
         }
         (Ok(_), Err(error)) => JobEnd::failed(FailureClass::Config, error.to_string()),
     };
-    // The runner may hear that it has no registration before the agent does, and ends with an error.
+    // The runner may notice its deregistration before the agent does, and then exits with an error.
     if end.class == Some(FailureClass::Config) && held.dismissed.load(Ordering::Relaxed) {
         end = without_a_job();
     }
@@ -100,8 +104,8 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
     end
 }
 
-/// Puts the runner's files into the workspace. They are hundreds of megabytes, so a job with a user of its own gets
-/// links: neither the files nor their folders are that user's.
+/// Installs the runner's files in the workspace. They take hundreds of megabytes, so a job with a
+/// dedicated user gets hard links. That user owns neither the files nor their directories.
 async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
     let lacks = |why: String| {
         Box::new(JobEnd::failed(
@@ -139,12 +143,12 @@ impl Hired<'_> {
         enlisted.await.map_err(|status| Box::new(not_had("a runner registration", &status)))
     }
 
-    /// From here on the forge's job counts as begun. Answers a line for its log.
+    /// Notifies the leader that the forge's job is starting. Returns a line for the job's log.
     async fn begin(self, request: v1::BeginJobRequest) -> Result<String, Status> {
         let (agents, held) = (&self.agent.agents, self.held);
         let request = v1::BeginJobRequest { lease: Some(held.lease), ..request };
         held.mark_started();
-        // A job came after all: if it is refused, that is its end.
+        // A job has arrived, so a later failure must not be attributed to deregistration.
         held.dismissed.store(false, Ordering::Relaxed);
         let begun = agents.call_for(AWAY_MAX, &request, async |_, request| {
             BridgesClient::new(agents.cluster().clone()).begin_job(request).await
@@ -157,8 +161,12 @@ impl Hired<'_> {
         Ok(format!("Agent `{name}` in pool `{pool}`, {notice}"))
     }
 
-    /// Resolves once the runner has waited for long enough, and has no registration any more; or got a job, and
-    /// began nothing of it for as long again; or has outlived any job. `has_begun`: it works on one.
+    /// Enforces the runner's timeouts. `has_begun` reports whether the runner is executing a job.
+    /// The future resolves in these cases:
+    ///
+    /// - The runner was idle for too long and has been deregistered.
+    /// - The runner accepted a job but did not start it within another idle period.
+    /// - The runner is still running after the job's timeout.
     async fn dismissed(self, job: &Job, has_begun: impl Fn() -> bool) -> JobEnd {
         let (agents, request) =
             (&self.agent.agents, v1::DismissRequest { lease: Some(self.held.lease) });
@@ -187,7 +195,7 @@ impl Hired<'_> {
         }
     }
 
-    /// Resolves when the attempt is to end.
+    /// Resolves when the attempt is cancelled or must stop.
     async fn unwanted(self) {
         tokio::select! {
             () = self.held.signals.stop.cancelled() => (),
@@ -205,7 +213,8 @@ impl Hired<'_> {
         }
     }
 
-    /// As [`ended`]. It may be this machine that lacks something: the first time another one is to try.
+    /// Like [`outcome_of_exit`], but a configuration failure on the first attempt is retried. The
+    /// cause may be specific to this machine.
     fn ended(self, exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
         let end = ended(exit, has_job, last);
         let lost =
@@ -213,14 +222,14 @@ impl Hired<'_> {
         JobEnd { lost, ..end }
     }
 
-    /// How it ends where it was not wanted any more.
+    /// Returns the outcome of an attempt that was cancelled or stopped.
     fn stopped(self) -> JobEnd {
         JobEnd { lost: self.held.refused.is_cancelled(), ..cancelled("cancelled".to_owned()) }
     }
 }
 
 impl Place<'_> {
-    /// Where the runner's files are, as it sees them.
+    /// Returns the runner's directory as the runner sees it.
     fn root(&self) -> PathBuf {
         self.workspace.seen().workspace.clone()
     }
@@ -239,7 +248,7 @@ impl Place<'_> {
 }
 
 fn not_had(what: &str, status: &Status) -> JobEnd {
-    // Its lease is over, or another agent may be luckier.
+    // Treat the job as lost if the lease has ended or another agent may succeed.
     let lost = is_transient(status) || status.code() == Code::FailedPrecondition;
     let class = if lost { FailureClass::AgentLost } else { FailureClass::Config };
     JobEnd { lost, ..JobEnd::failed(class, format!("cannot get {what}: {}", status.message())) }
@@ -261,7 +270,8 @@ fn cancelled(message: String) -> JobEnd {
     JobEnd { conclusion: Conclusion::Cancelled, ..JobEnd::failed(FailureClass::Cancelled, message) }
 }
 
-/// What a runner's own end comes to; `last`: what it said last. One that fails without a job makes its label rest.
+/// Converts the runner's exit status to the job's outcome. `last` is the runner's last line of
+/// output. If a runner fails without a job, provisioning for its label backs off.
 fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
     let class = if has_job { FailureClass::User } else { FailureClass::Config };
     match exit {
@@ -280,13 +290,14 @@ fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobE
     }
 }
 
-/// A runner's own output: the log of the one step, and read for what it tells.
+/// An output sink that writes the runner's output to the step's log, and passes each line to a
+/// callback.
 struct Said<'a, F> {
     logs: &'a JobLogs,
     secrets: Secrets,
     open: [Vec<u8>; 2],
     last: String,
-    /// Hears every line.
+    /// Called with every line.
     hear: F,
 }
 
@@ -315,14 +326,14 @@ impl<F: FnMut(&str) + Send> OutputSink for Said<'_, F> {
     }
 }
 
-/// Waits until there is a value.
+/// Waits until `value` is set, and returns it.
 async fn known<T: Clone>(value: &watch::Sender<Option<T>>) -> T {
     let mut changes = value.subscribe();
     loop {
         if let Some(value) = changes.borrow_and_update().clone() {
             return value;
         }
-        // The sender is here, so waiting cannot fail.
+        // The sender is borrowed for the whole loop, so waiting cannot fail.
         let _ = changes.changed().await;
     }
 }

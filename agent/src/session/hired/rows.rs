@@ -1,4 +1,4 @@
-//! A job's logs, one for each step, as the one list of rows that Forgejo and Gitea keep.
+//! Converts a job's per-step logs into the single list of log rows that Gitea and Forgejo store.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -12,50 +12,53 @@ use steading_proto::v1::step_progress::Status;
 
 use crate::logs::JobLogs;
 
-/// Longest row, bytes: the forges cut at 64 KiB without a word. A longer line becomes several.
+/// Maximum length of a row, in bytes. The forges silently truncate rows at 64 KiB, so longer lines
+/// are split.
 const ROW_BYTES_MAX: usize = 60 << 10;
 
-/// Rows that wait for the forge, bytes. The rest waits in the files.
+/// Maximum size of the rows buffered for the forge, in bytes. Further output stays in the log
+/// files.
 const WAITING_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Debug)]
 pub(super) struct Rows {
     logs: JobLogs,
-    /// By stream: how far it was read.
+    /// The read offset of each log stream.
     read: BTreeMap<u32, u64>,
-    /// What steps did, as far as their rows are not all made.
+    /// Step events whose output has not been fully converted to rows.
     events: VecDeque<v1::StepProgress>,
-    /// The step whose rows come now.
+    /// The step whose output is being converted.
     current: Option<u32>,
-    /// How many rows the forge has, and those behind them.
+    /// The number of rows that the forge has acknowledged. `waiting` holds the rows that follow.
     pub(super) index: u64,
     pub(super) waiting: Vec<LogRow>,
     pub(super) steps: Vec<StepState>,
 }
 
 impl Rows {
-    /// `index`: rows of earlier attempts; `steps`: how many the job has.
+    /// Creates the buffer for a job with `steps` steps. `index` is the number of rows from earlier
+    /// attempts.
     pub(super) fn new(logs: JobLogs, index: u64, steps: usize) -> Self {
         let steps = (0..steps as u32).map(|id| StepState { id, ..StepState::default() }).collect();
         let (read, events, waiting) = Default::default();
         Self { logs, read, events, current: None, index, waiting, steps }
     }
 
-    /// Adds rows of the farm's own.
+    /// Appends a message from Steading.
     pub(super) fn say(&mut self, text: &str) {
         let row = |line: &str| LogRow { time: Some(now_ms()), content: line.to_owned() };
         self.waiting.extend(text.lines().map(row));
     }
 
-    /// The forge has so many now.
+    /// Records that the forge has `count` rows.
     pub(super) fn acknowledged(&mut self, count: u64) {
         let taken = usize::try_from(count.saturating_sub(self.index)).unwrap_or(usize::MAX);
         self.waiting.drain(..taken.min(self.waiting.len()));
-        // Where that is less than before it has lost some, which are not made again.
+        // A lower count than before means that the forge lost rows. Those rows are not resent.
         self.index = count;
     }
 
-    /// What waits is given up, and the forge has so many.
+    /// Discards the buffered rows, and records that the forge has `count` rows.
     pub(super) fn lose(&mut self, count: u64) {
         (self.index, self.waiting) = (count, Vec::new());
         for step in &mut self.steps {
@@ -64,7 +67,8 @@ impl Rows {
         }
     }
 
-    /// Makes rows of what is new, step by step. False: there is more than may wait. `is_over`: nothing follows.
+    /// Converts new output to rows, in step order. Returns false if the buffer filled up first. Set
+    /// `is_over` once the job has ended.
     pub(super) fn gather(&mut self, events: Vec<v1::StepProgress>, is_over: bool) -> bool {
         self.events.extend(events);
         while let Some(event) = self.events.front().cloned() {
@@ -90,7 +94,8 @@ impl Rows {
             }
             self.events.pop_front();
         }
-        // A step that is not known to have begun may have written already.
+        // Read only the current stream. A step may have written output before its start event
+        // arrived.
         if !self.take(self.current.unwrap_or(JOB_LOG_STREAM), is_over) {
             return false;
         }
@@ -102,7 +107,8 @@ impl Rows {
         self.index + self.waiting.len() as u64
     }
 
-    /// Makes rows of a stream's whole lines; with `to_end` of an open one, too. False: there is no room for all.
+    /// Converts a stream's complete lines to rows, and with `to_end` also an unterminated last
+    /// line. Returns false if the buffer filled up first.
     fn take(&mut self, stream: u32, to_end: bool) -> bool {
         let len = self.logs.lengths().get(&stream).copied().unwrap_or(0);
         let mut waiting: usize = self.waiting.iter().map(|row| row.content.len() + 64).sum();
@@ -118,7 +124,7 @@ impl Rows {
             let ends = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
             let whole = match ends.take(1 + (WAITING_BYTES_MAX - waiting) / 64).last() {
                 Some((end, _)) => end + 1,
-                // Not within a character.
+                // Split an overlong line at a UTF-8 character boundary.
                 None if bytes.len() == ROW_BYTES_MAX => bytes
                     .iter()
                     .rposition(|byte| byte & 0xc0 != 0x80)

@@ -1,5 +1,7 @@
-//! A job of Forgejo or Gitea whose steps the agent runs itself: the forge hears of them as they go, and of their end
-//! before the farm does.
+//! Reports to Gitea or Forgejo on a forge job whose steps the agent runs itself.
+//!
+//! Logs and step states are sent while the job runs. The result goes to the forge before it goes to
+//! the coordinator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,27 +21,29 @@ use super::{AWAY_MAX, Hired, cancelled, not_had};
 use crate::results::FORGE_TOKEN;
 use crate::runner::JobEnd;
 
-/// How often the forge hears of the job, which is also how it learns of a cancel.
+/// Interval between progress reports. The responses also reveal when the forge has cancelled the
+/// job.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// How long a result is kept for a forge that is away: by then it has given the job up. And how long where the
-/// machine is about to go.
+/// How long to retry sending a result to an unreachable forge, which has abandoned the job by then.
+/// The second limit applies during a shutdown.
 const KEPT_MAX: Duration = Duration::from_secs(3 * 3_600);
 const LEAVING_MAX: Duration = Duration::from_secs(1);
 
 const GONE: &str = "the forge ended the job";
 
-/// Tells a forge of one attempt.
+/// Reports one attempt to the forge.
 pub(in crate::session) struct Reporter<'a> {
     hired: Hired<'a>,
     runner: Runner,
     task: i64,
     rows: Rows,
-    /// All that the job declares, empty: of the legs of a matrix Gitea keeps the names that the last one has.
+    /// All outputs that the job declares, with empty values. For a matrix, Gitea keeps only the
+    /// output names that the last job reports.
     outputs: BTreeMap<String, String>,
 }
 
-/// Takes up the task where the attempt before left it.
+/// Registers with the forge's task, and continues its log after the rows of earlier attempts.
 async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Box<JobEnd>> {
     let v1::Registration { id, uuid, token, task_id: task, runtime_token, earlier, .. } =
         hired.enlist().await?;
@@ -48,7 +52,7 @@ async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Bo
     let index = loop {
         match runner.update_log((task, 0), &[], false).await {
             Ok(index) => break index,
-            // Also by an attempt that ended before it could tell the farm.
+            // An earlier attempt may have finished the task without reporting to the coordinator.
             Err(error) if error.is_gone() => {
                 return Err(Box::new(cancelled(GONE.to_owned())));
             }
@@ -72,7 +76,7 @@ async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Bo
 }
 
 impl<'a> Reporter<'a> {
-    /// Before the job does anything.
+    /// Creates the reporter. Call this before the job does any work.
     pub(in crate::session) async fn begin(
         hired: Hired<'a>,
         job: &mut Job,
@@ -80,7 +84,7 @@ impl<'a> Reporter<'a> {
         hired.unless_unwanted(take_up(hired, job)).await
     }
 
-    /// Reports beside the job, and then its end.
+    /// Runs `job` while reporting its progress, and then reports its result.
     pub(in crate::session) async fn follow(mut self, job: impl Future<Output = JobEnd>) -> JobEnd {
         let (hired, held, over) = (self.hired, self.hired.held, CancellationToken::new());
         held.note_steps();
@@ -102,7 +106,8 @@ impl<'a> Reporter<'a> {
             }
             false
         };
-        // A call that is under way is heard out, for some seconds: Gitea breaks a log for good that gets the same rows twice at once.
+        // Give a call in flight a few seconds to finish. Gitea permanently corrupts a log if it
+        // receives the same rows in two concurrent calls.
         let late = async {
             over.cancelled().await;
             let is_pressed = held.is_leaving() || held.refused.is_cancelled();
@@ -135,19 +140,19 @@ impl<'a> Reporter<'a> {
         end
     }
 
-    /// Sends rows and the state of the steps. False: there are more rows.
+    /// Sends log rows and step states. Returns false if more rows remain.
     async fn tell(&mut self, is_over: bool) -> Result<bool, ForgeError> {
-        // Without its lease another attempt may write the same log.
+        // Wait for a valid lease, because another attempt may otherwise be writing the same log.
         self.hired.held.is_good().await;
         let is_all = self.rows.gather(self.hired.held.take_steps(), is_over);
-        // Whatever becomes of the rows, the forge hears that the job lives.
+        // Send the state even if sending the rows failed, because it serves as the job's heartbeat.
         let sent = self.send_rows(false).await;
         self.send_state(None, &BTreeMap::new()).await?;
         sent?;
         Ok(is_all && self.rows.waiting.is_empty())
     }
 
-    /// Tells all that is left, over and over until the forge has it.
+    /// Sends the remaining rows and the result, retrying until the forge accepts them.
     async fn finish(&mut self, end: &JobEnd) {
         let Hired { held, spec, .. } = self.hired;
         let is_done = end.conclusion == Conclusion::Success && !end.lost;
@@ -166,7 +171,7 @@ impl<'a> Reporter<'a> {
             () if is_cancelled => {
                 (Some(Conclusion::Cancelled), "Job cancelled in Steading".to_owned())
             }
-            // The next attempt goes on, or the leader ends it.
+            // Leave the task open. The next attempt continues it, or the leader ends it.
             () if is_lost && spec.spot => (None, format!("Job interrupted: {why}")),
             () => (Some(Conclusion::Failure), format!("Job failed: {why}")),
         };
@@ -174,7 +179,8 @@ impl<'a> Reporter<'a> {
         loop {
             let told = async {
                 while last.is_some() && !self.tell(true).await? {}
-                // A log is closed only by a call that has a new row.
+                // Add a final row, because the forge closes a log only in a call that contains a
+                // new row.
                 last.take().iter().for_each(|last| self.rows.say(last));
                 held.is_good().await;
                 if !is_closed {
@@ -208,16 +214,17 @@ impl<'a> Reporter<'a> {
         if !waiting.is_empty() {
             let all = index + waiting.len() as u64;
             let count = match self.runner.update_log((self.task, *index), waiting, no_more).await {
-                // An attempt has closed it, and ended before its result was told: this one's counts all the same.
+                // An earlier attempt closed the log but did not send its result. Drop the rows, and
+                // still send this attempt's result.
                 Err(error) if error.takes_no_rows() => all,
-                // It would refuse them again.
+                // The forge would reject the same rows again, so replace them with a note.
                 Err(error) if matches!(error.status(), Some(400 | 403 | 413)) => {
                     let note =
                         format!("[steading] {} log lines were dropped: {error}", waiting.len());
                     let row = LogRow { time: Some(now_ms()), content: note };
                     let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
                     if noted.as_ref().is_err_and(|it| it.is_passing() || it.status() == Some(403)) {
-                        // Then it is not for what the rows say.
+                        // The note failed too, so the rows' content was not the cause. Retry later.
                         return Err(ForgeError::Away(error.to_string()));
                     }
                     self.rows.lose(noted.unwrap_or(*index));
@@ -239,7 +246,8 @@ impl<'a> Reporter<'a> {
         let state =
             TaskState { id: self.task, result, stopped_at: result.map(|_| now_ms()), steps };
         if self.runner.update_task(&state, outputs).await?.is_some() && result.is_none() {
-            // As forges say it that do not delete the runner with its task.
+            // Some forges keep the runner after its task ends, and return a final result instead.
+            // Treat that like a deleted runner.
             let said = "the task has ended".to_owned();
             return Err(ForgeError::Refused {
                 call: "UpdateTask".to_owned(),

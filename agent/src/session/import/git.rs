@@ -1,4 +1,4 @@
-//! `git` in the workspace of an import, as a process of that job: with its user, its limits and its lease.
+//! Runs `git` for a source fetch job, with that job's user, resource limits and lease.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,11 +15,13 @@ use crate::process::{Command, OutputSink, Stream, SupervisorError};
 use crate::supervisor::Supervisor;
 use crate::uses::is_settled;
 
-/// Longest answer of git, and most that is kept of its complaints, bytes.
+/// Size limits in bytes for Git's standard output, and for the part of its standard error that is
+/// kept.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 const COMPLAINT_BYTES_MAX: usize = 16 << 10;
 
-/// Nothing of the repository runs, and the token goes to the one address.
+/// Git settings that keep the repository's code from running and the token from reaching any other
+/// URL.
 const SETTINGS: [(&str, &str); 9] = [
     ("core.hooksPath", "/dev/null"),
     ("core.autocrlf", "false"),
@@ -28,12 +30,12 @@ const SETTINGS: [(&str, &str); 9] = [
     ("gc.auto", "0"),
     ("maintenance.auto", "false"),
     ("http.followRedirects", "false"),
-    // A server that stands still for a minute is away.
+    // Abort a transfer that stalls for a minute.
     ("http.lowSpeedLimit", "1"),
     ("http.lowSpeedTime", "60"),
 ];
 
-/// Why an import ends. With the class `User` another try gives the same.
+/// Why a source fetch failed. With the class `User`, a retry would fail in the same way.
 #[derive(Debug)]
 pub(super) struct Stopped(pub(super) FailureClass, pub(super) String);
 
@@ -47,7 +49,8 @@ pub(super) struct Git<'a> {
     pub(super) logs: &'a JobLogs,
 }
 
-/// A job's, with what git needs. No command line has the token.
+/// Adds Git's configuration to the job's environment. The token is passed in the environment, so
+/// that it appears on no command line.
 pub(super) fn environment(
     mut env: BTreeMap<String, String>,
     url: &str,
@@ -72,21 +75,21 @@ pub(super) fn environment(
         ("LC_ALL", "C"),
     ];
     env.extend(fixed.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    // The forge may have its certificate from a CA that the agent was told of.
+    // Pass on the agent's custom CA, which may have issued the forge's certificate.
     let authority = std::env::var("GIT_SSL_CAINFO").or_else(|_| std::env::var("SSL_CERT_FILE"));
     env.extend(authority.map(|file| ("GIT_SSL_CAINFO".to_owned(), file)));
     env.into_iter().collect()
 }
 
 impl Git<'_> {
-    /// `options` before the repository, `wanted` behind it.
+    /// Runs `git fetch OPTIONS origin REFSPECS`, with `wanted` as the refspecs.
     pub(super) async fn fetch(&mut self, options: &[&str], wanted: &[&str]) -> Result<(), Stopped> {
         let arguments = [&["fetch", "--quiet", "--no-tags"], options, &["origin"], wanted].concat();
         self.logs.append(0, format!("git {}\n", arguments.join(" ")).as_bytes());
         self.bytes(&arguments).await.map(drop)
     }
 
-    /// Its answer, without the end of its line.
+    /// Runs Git, and returns its output without trailing whitespace.
     pub(super) async fn text(&mut self, arguments: &[&str]) -> Result<String, Stopped> {
         Ok(String::from_utf8_lossy(&self.bytes(arguments).await?).trim_end().to_owned())
     }

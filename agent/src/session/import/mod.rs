@@ -33,17 +33,18 @@ use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 use git::{Git, Stopped};
 
-/// The files of a commit, bytes.
+/// Maximum total size of a commit's files, in bytes.
 const FILES_BYTES_MAX: u64 = 2 << 30;
 
-/// The names of all that changed, and a commit's message, bytes.
+/// Size limits in bytes for the list of changed paths and for the commit message.
 const CHANGED_BYTES_MAX: usize = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// How many commits back it is looked for where two branches part, in turn.
+/// The fetch depths tried in turn when searching for a merge base.
 const DEEPER: [&str; 2] = ["--depth=64", "--depth=4096"];
 
-/// GitHub merges a pull request some time after it has told of it: so often is asked, with this in between.
+/// Number of attempts to fetch a pull request's merge commit, and the delay between them. GitHub
+/// creates that commit some time after it sends the webhook.
 const MERGE_TRIES: u32 = 8;
 const MERGE_PAUSE: Duration = Duration::from_secs(2);
 
@@ -57,7 +58,7 @@ pub(super) struct Import<'a> {
 }
 
 impl Import<'_> {
-    /// As the one step of its job.
+    /// Runs the fetch as the only step of its job.
     pub(super) async fn run(
         self,
         supervisor: &mut Supervisor,
@@ -147,7 +148,7 @@ impl Import<'_> {
         Ok(imported)
     }
 
-    /// Answers the commit.
+    /// Fetches the requested commit, and returns its ID.
     async fn fetch(&self, git: &mut Git<'_>) -> Result<String, Stopped> {
         let ImportSpec { wanted, merges, .. } = self.spec;
         if merges.is_empty() {
@@ -160,7 +161,8 @@ impl Import<'_> {
                 Err(Stopped(_, why)) if why.contains("couldn't find remote ref") => String::new(),
                 Err(stopped) => return Err(stopped),
             };
-            // Whatever else is there by now nobody has approved.
+            // Accept only a merge of the event's head commit. A later commit on the pull request
+            // has not been approved.
             if let [merge, first, second] = parents.split(' ').collect::<Vec<_>>()[..]
                 && second == merges
                 && self.is_base(git, first).await?
@@ -172,7 +174,7 @@ impl Import<'_> {
         Err(Stopped(FailureClass::User, format!("{NO_MERGE} with its base")))
     }
 
-    /// Whether a merge into this commit is one with the pull request's base.
+    /// Whether `commit` is the tip of the pull request's base branch.
     async fn is_base(&self, git: &mut Git<'_>, commit: &str) -> Result<bool, Stopped> {
         let ImportSpec { moved_onto, changed, .. } = self.spec;
         match changed {
@@ -201,11 +203,12 @@ impl Import<'_> {
             Changed::Since(base) if !merged.is_empty() => {
                 parting(git, base, merged).await?.filter(|it| it != merged)
             }
-            // A forced push may have left nothing of it.
+            // After a force push, the previous commit may no longer exist.
             Changed::Since(before) => {
                 unless_gone(git.fetch(&["--depth=1"], &[before]).await)?.map(|()| before.clone())
             }
-            // A pull request that was merged meanwhile has changed something all the same.
+            // If the pull request has been merged in the meantime, its diff would be empty. Report
+            // the changes as unknown instead.
             Changed::Beside(branch) => parting(git, branch, commit)
                 .await?
                 .filter(|it| it != commit || !self.spec.git_ref.starts_with("refs/pull/")),
@@ -219,7 +222,7 @@ impl Import<'_> {
         Ok((names.len() <= CHANGED_BYTES_MAX).then(paths))
     }
 
-    /// As much as the checkouts of any workflow ask for.
+    /// Fetches as much history as any workflow's checkouts need.
     async fn fetch_history(
         &self,
         git: &mut Git<'_>,
@@ -228,7 +231,7 @@ impl Import<'_> {
     ) -> Result<(), Stopped> {
         const TAGS: &str = "+refs/tags/*:refs/tags/*";
         if depths.iter().any(|depth| depth.commits == 0) {
-            // What `--unshallow` means, also where nothing is missing.
+            // This depth is equivalent to `--unshallow`, but also works in a complete repository.
             return git
                 .fetch(
                     &["--depth=2147483647"],
@@ -248,7 +251,8 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// As artifacts, which keeps them until the runs of the event name them.
+    /// Uploads the snapshot and records it as artifacts. The artifacts protect it from garbage
+    /// collection until the event's runs refer to it.
     async fn store(&self, imported: &mut Imported, depths: Vec<Depth>) -> Result<(), Stopped> {
         let (blobs, folder) = (self.job.blobs.keeping(), self.workspace.dir());
         let store =
@@ -296,7 +300,7 @@ impl Import<'_> {
     }
 }
 
-/// The last commit that `head` has of `base`.
+/// Returns the merge base of `base` and `head`, fetching more history as necessary.
 async fn parting(git: &mut Git<'_>, base: &str, head: &str) -> Result<Option<String>, Stopped> {
     for depth in DEEPER {
         let fetched = git.fetch(&[depth], &[&format!("+{base}:refs/beside"), head]).await;
@@ -309,7 +313,8 @@ async fn parting(git: &mut Git<'_>, base: &str, head: &str) -> Result<Option<Str
     Ok(None)
 }
 
-/// Before any of it is written: a few objects can stand for any number of files. `listed`: by `git ls-tree -l -z`.
+/// Checks a commit's size before checkout, because a few Git objects can expand to any number of
+/// files. `listed` is the output of `git ls-tree -l -z`.
 fn check_size(listed: &[u8]) -> Result<(), Stopped> {
     let (mut files, mut bytes) = (0_usize, 0_u64);
     for line in listed.split(|byte| *byte == 0) {
@@ -333,7 +338,7 @@ fn check_size(listed: &[u8]) -> Result<(), Stopped> {
     }
 }
 
-/// None where the forge does not have what was asked for.
+/// Maps a permanent fetch error, such as a missing ref, to `None`.
 fn unless_gone<T>(fetched: Result<T, Stopped>) -> Result<Option<T>, Stopped> {
     match fetched {
         Err(Stopped(FailureClass::User, _)) => Ok(None),

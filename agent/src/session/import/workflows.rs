@@ -1,4 +1,5 @@
-//! The workflows of a commit that was checked out, with all that their runs need besides the source.
+//! Reads the workflows of a checked-out commit, together with the overlay and the reusable
+//! workflows that they call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
@@ -14,7 +15,7 @@ use tokio::runtime::Handle;
 use crate::depths::asked_history;
 use crate::uses::{ActionSource, Commits, fetch_workflow};
 
-/// All texts together, bytes, and how many there may be.
+/// Limits on the total size in bytes and on the number of files read.
 const TEXTS_BYTES_MAX: usize = 8 << 20;
 const TEXTS_MAX: usize = 4 * WORKFLOWS_MAX;
 
@@ -22,17 +23,17 @@ const TEXTS_MAX: usize = 4 * WORKFLOWS_MAX;
 pub(super) struct Workflows {
     pub(super) paths: Vec<String>,
     pub(super) texts: BTreeMap<String, Result<String, String>>,
-    /// All that their checkouts ask for.
+    /// The history depths that the workflows' checkouts need.
     pub(super) depths: BTreeSet<Depth>,
-    /// One of them has a filter of paths.
+    /// Whether any workflow has a path filter.
     pub(super) ask_for_paths: bool,
 }
 
-/// Blocks. No link leads out of `root`.
+/// Reads the workflows under `root`, without following symlinks out of it. This function blocks.
 ///
 /// # Errors
 ///
-/// They are too many, or too large.
+/// The workflows exceed the limits on number or size.
 pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, String> {
     let paths = FOLDERS.iter().map(|folder| listed(root, folder)).find(|paths| !paths.is_empty());
     let mut all = Workflows { paths: paths.unwrap_or_default(), ..Workflows::default() };
@@ -66,7 +67,7 @@ pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, St
         let Some(workflow) = text_of(path)? else { continue };
         let called = gather(path, workflow.as_bytes(), &mut text_of)?;
         let overlay = overlay.as_ref().map(String::as_bytes);
-        // What is wrong with one the leader tells.
+        // Skip an invalid workflow. The leader reports its errors.
         let Ok(parsed) = parse_with(path, workflow.as_bytes(), overlay, &called) else { continue };
         let bytes_of = |path: &str| Some(text(root, path)?.ok()?.into_bytes());
         all.depths.extend(asked_history(&parsed.pipeline, &bytes_of).depths);
@@ -86,7 +87,7 @@ fn listed(root: &Dir, folder: &str) -> Vec<String> {
     paths
 }
 
-/// None where there is no such file.
+/// Reads a text file. Returns `None` if the file does not exist.
 fn text(root: &Dir, name: &str) -> Option<Result<String, String>> {
     let path: PathBuf =
         Path::new(name).components().filter(|part| *part != Component::CurDir).collect();

@@ -1,4 +1,5 @@
-//! What is offered, and that it stays the job's.
+//! Checks that host tools appear in the tool cache, and that jobs cannot modify the host's
+//! installations through it.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -52,7 +53,7 @@ fn tools_of_the_machine_lie_where_actions_look() {
     let workspace = Workspace::create(dir.path().join("work/0"), None).unwrap();
     for action in ["actions/setup-node", "actions/setup-python", "actions/setup-go", "a/other"] {
         offer(&find(action, &[], &at), &workspace).unwrap();
-        // A later job finds it as it is by then.
+        // Offering the tools again, as for a later job, must succeed.
         offer(&find(action, &[], &at), &workspace).unwrap();
     }
     let arch = if cfg!(target_arch = "aarch64") { "arm64" } else { "x64" };
@@ -76,10 +77,10 @@ fn tools_of_the_machine_lie_where_actions_look() {
     assert!(!tools.join("Python/mine").exists());
     assert_eq!(find("setup-python", &["Python-Lint".to_owned()], &at), []);
 
-    // What an action fetched is its own; what was offered is looked at again.
+    // Entries that an action installed are kept, and entries that the agent created are refreshed.
     let own = tools.join("node/24.1.0").join(arch);
     assert!(own.join("bin/npx").is_file() && !own.join("lib/node_modules/part").exists());
-    // As npm 10 wants it, to replace it.
+    // npm 10 replaces the symlink only if it has this form.
     let link = fs::read_link(own.join("bin/corepack")).unwrap();
     assert_eq!(link, Path::new("../lib/node_modules/corepack/dist/it.js"));
     assert!(
@@ -135,7 +136,7 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
     let ask = "import os, sys, sysconfig; print(sys.prefix == sys.base_prefix, os.path.realpath(sysconfig.get_path('purelib', \
         getattr(sysconfig, 'get_preferred_scheme', lambda it: 'posix_prefix')('prefix'))))";
     let own = root.canonicalize().unwrap();
-    // As uv 0.14 asks.
+    // The second case imitates the interpreter probe of uv 0.14.
     for (who, is_installed) in
         [("", "False"), ("# from python.get_interpreter_info import main", "True")]
     {
@@ -149,7 +150,8 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
         );
         assert_eq!(said(&root.join("bin/python3"), &["-c", &ask]).unwrap(), is_base);
     }
-    // Where the machine's has its mark `EXTERNALLY-MANAGED`, uv must not look.
+    // uv must not see the host's standard library directory, which may contain an
+    // `EXTERNALLY-MANAGED` marker.
     let ask = "import sysconfig; print(sysconfig.get_path('stdlib')) # get_interpreter_info";
     assert!(
         said(&root.join("bin/python3"), &["-I", "-c", ask])

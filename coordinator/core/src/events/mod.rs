@@ -1,5 +1,8 @@
-//! The farm as a CI server: which repositories start runs, and what is known of them. What happens in them
-//! is in `queue`, what their forges have to hear in `reports`.
+//! Tracks forge accounts and connected repositories, with each repository's known refs and
+//! workflows.
+//!
+//! The `queue` submodule processes repository events, and `commit_statuses` tracks the statuses
+//! that must be sent to forges.
 
 mod queue;
 mod reports;
@@ -20,14 +23,15 @@ use crate::table::{Row, Table};
 const FORGES_MAX: usize = 100;
 const REPOSITORIES_MAX: usize = 2_000;
 
-/// Heads of all repositories. Of more the hooks still tell.
+/// Maximum number of tracked heads across all repositories. Beyond this limit, webhooks still
+/// deliver events.
 const HEADS_MAX: usize = if cfg!(test) { 8 } else { 1_000_000 };
 
-/// Largest account and repository, encoded, bytes.
+/// Maximum encoded size of a forge account or a repository, in bytes.
 const ROW_BYTES_MAX: usize = 8 << 10;
 
 impl State {
-    /// By name.
+    /// All forge accounts, sorted by name.
     pub fn accounts(&self) -> impl Iterator<Item = (&str, &Account)> {
         self.accounts.iter().map(|(name, row)| (name.as_str(), row.as_ref()))
     }
@@ -36,12 +40,11 @@ impl State {
         self.accounts.get(&name.to_owned()).map(Arc::as_ref)
     }
 
-    /// By name.
+    /// All connected repositories, sorted by name.
     pub fn repositories(&self) -> impl Iterator<Item = (&str, &Repository)> {
         self.repositories.iter().map(|(name, row)| (name.as_str(), row.as_ref()))
     }
 
-    /// Those of one project.
     pub fn repositories_of(&self, project: ProjectId) -> impl Iterator<Item = (&str, &Repository)> {
         self.repositories().filter(move |(_, it)| it.definition.project.id == project)
     }
@@ -50,12 +53,12 @@ impl State {
         self.repositories.get(&name.to_owned()).map(Arc::as_ref)
     }
 
-    /// Each with its commit, by name.
+    /// The repository's known heads with their commits, sorted by name.
     pub fn heads<'a>(&'a self, repository: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         below(&self.heads, repository).map(|(name, row)| (name, row.commit.as_str()))
     }
 
-    /// The commit of a head; empty where none is known.
+    /// The last known commit of a head, or an empty string.
     pub fn head(&self, repository: &str, head: &str) -> &str {
         self.heads.get(&(repository.to_owned(), head.to_owned())).map_or("", |row| &row.commit)
     }
@@ -65,12 +68,12 @@ impl State {
         self.heads.get(&(repository.to_owned(), head.to_owned())).map_or("", |row| &row.base)
     }
 
-    /// Those of the default branch, by path.
+    /// The workflows on the repository's default branch, sorted by path.
     pub fn workflows<'a>(&'a self, repository: &'a str) -> impl Iterator<Item = &'a Workflow> {
         below(&self.workflows, repository).map(|(_, row)| row)
     }
 
-    /// `account`: none removes it.
+    /// Sets a forge account, or removes it if `account` is `None`.
     pub(crate) fn set_account(
         &mut self,
         name: String,
@@ -79,7 +82,8 @@ impl State {
         self.check_level(LEVEL_FIFTH)?;
         SpiffeId::new("cluster", Role::Client, &name).map_err(|_| Rejection::MemberName)?;
         let known = self.account(&name).map(|it| (it.forge, &it.url));
-        // Its repositories' numbers would mean others there.
+        // An account that is in use cannot move to another server, where the same repository IDs
+        // would refer to other repositories.
         if known != account.as_ref().map(|it| (it.forge, &it.url))
             && let Some((user, _)) = self.repositories().find(|(_, it)| it.definition.forge == name)
         {
@@ -94,7 +98,8 @@ impl State {
         at_most("number of forges", self.accounts.len(), FORGES_MAX)
     }
 
-    /// The project has the repository from now on. One of the same name that was another goes.
+    /// Connects a repository to a project. A different repository that was connected under the same
+    /// name is removed.
     pub(crate) fn set_repository(
         &mut self,
         name: String,
@@ -132,7 +137,8 @@ impl State {
         at_most("number of repositories with a forge", self.repositories.len(), REPOSITORIES_MAX)
     }
 
-    /// Moves heads, of which nothing is to come. Those that are not where they were seen are passed over.
+    /// Updates heads without creating events. Skips an update whose `before` commit differs from
+    /// the stored commit.
     pub(crate) fn note_heads(
         &mut self,
         turn: &Turn,
@@ -154,7 +160,8 @@ impl State {
         Ok(())
     }
 
-    /// Those that are no longer among the project's go, with all that is theirs.
+    /// Removes the project's repositories that are not in `names`, together with their dependent
+    /// rows.
     pub(crate) fn keep_repositories(&mut self, project: ProjectId, names: &[String]) {
         let gone = self.repositories_of(project).map(|(name, _)| name.to_owned());
         for name in gone.filter(|name| !names.contains(name)).collect::<Vec<_>>() {
@@ -196,7 +203,8 @@ impl State {
         )
     }
 
-    /// What an older event found never replaces what a newer one did. A schedule that stays keeps its time.
+    /// Replaces the repository's workflow list, unless the stored list came from a newer event. An
+    /// unchanged schedule keeps the time at which it last fired.
     fn list_workflows(&mut self, turn: &Turn, name: &str, event: u64, workflows: &[Workflow]) {
         let Some(row) = self.repository(name).filter(|it| it.listed <= event).cloned() else {
             return;
@@ -219,7 +227,7 @@ impl State {
     }
 }
 
-/// The rows of one repository.
+/// The table's rows that belong to one repository.
 fn below<'a, R: Row<Key = (String, String)>>(
     table: &'a Table<R>,
     repository: &'a str,

@@ -1,12 +1,19 @@
-//! Events: taken once, approved, imported, ended.
+//! Deduplicates, approves, imports and finishes repository events.
 //!
-//! Hooks and polls tell of the same things, and what is known of each head decides between them.
+//! Webhooks and polls report the same changes. The last known commit of each head determines which
+//! report is new.
 //!
-//! Attacked. *Doubled*: a hook's body is remembered for a day, and a head that is where the hook puts it has
-//! no news. *Late*: a push whose commit a later one began at runs nothing, for it would deploy what is older.
-//! *Lost*: the poll finds a head elsewhere. *An old leader, or a slow poll*: it names where the head was, as
-//! the clock names when it last fired and an import the one before. *A stranger*: nothing is imported before
-//! that very commit was approved, and who floods the line pushes out strangers alone.
+//! # Failure cases
+//!
+//! - Duplicate webhook: its body is remembered for a day, and an event is ignored if its head is
+//!   already at the new commit.
+//! - Late webhook: a push starts no runs if a later push from its commit was already received,
+//!   because it would deploy older code.
+//! - Lost webhook: the next poll finds that the head has moved.
+//! - Old leader or slow poll: each proposal includes the value that it expects to replace, which is
+//!   the head's previous commit, the schedule's last firing time, or the previous import.
+//! - Untrusted contributor: nothing is imported until that exact commit is approved, and flooding
+//!   the queue evicts only other untrusted events.
 
 use std::sync::Arc;
 
@@ -23,14 +30,14 @@ use crate::limits::{at_most, one_more};
 use crate::proposal::{NewJob, NewRun, Request};
 use crate::state::{State, Turn};
 
-/// Events of a project that have not ended, and all that are kept of it.
+/// Per-project limits on the number of open events and on the total number of retained events.
 const OPEN_MAX: usize = if cfg!(test) { 4 } else { 100 };
 const KEPT_MAX: usize = if cfg!(test) { 8 } else { 500 };
 
-/// Largest event as it comes, encoded, bytes.
+/// Maximum encoded size of an incoming event, in bytes.
 const EVENT_BYTES_MAX: usize = 4 << 10;
 
-/// Notes of an event that are kept.
+/// Maximum number of notes stored per event.
 const NOTES_MAX: usize = 12;
 
 impl State {
@@ -38,19 +45,19 @@ impl State {
         self.events.get(&key).map(Arc::as_ref)
     }
 
-    /// With their numbers, oldest first.
+    /// The project's events with their numbers, oldest first.
     pub fn events_of(&self, project: ProjectId) -> impl DoubleEndedIterator<Item = (u64, &Event)> {
         self.events
             .range((project, 0)..=(project, u64::MAX))
             .map(|(key, row)| (key.1, row.as_ref()))
     }
 
-    /// Those that have not ended, by project, oldest first.
+    /// All unfinished events, sorted by project and then oldest first.
     pub fn open_events(&self) -> impl Iterator<Item = (EventKey, &Event)> {
         self.index.open_events.iter().filter_map(|key| Some((*key, self.event(*key)?)))
     }
 
-    /// Whether its head has moved on since.
+    /// Whether the event's head has since moved to another commit.
     pub fn is_overtaken(&self, NewEvent { repository, moved, .. }: &NewEvent) -> bool {
         !moved.head.is_empty() && self.head(repository, &moved.head) != moved.after
     }
@@ -72,7 +79,7 @@ impl State {
             if request.project != project.name {
                 return Err(Rejection::RepositoryUnknown);
             }
-            // Its number stands where that of a run does for other requests.
+            // For an event, the remembered request stores the event number in place of a run ID.
             if let Some(known) = self.repeated(turn.now, request)? {
                 turn.effects.push(Effect::Noted { event: known.counter(), repeated: true });
                 return Ok(());
@@ -107,7 +114,8 @@ impl State {
                         == (&row.definition.repository, &row.commit)
                 })
             };
-            // A stranger may name any commit: one that is the project's own keeps its statuses.
+            // An untrusted pull request can point at any commit, so do not overwrite the statuses
+            // of a commit that also has a trusted event.
             if asks && alike().all(|it| it.definition.foreign) {
                 self.tell_of_event(turn, key, &mut row, None, &self.notes().awaiting_approval());
             } else if !asks
@@ -127,7 +135,7 @@ impl State {
         Ok(())
     }
 
-    /// Lets a stranger's commit run, or an event that failed begin again. A repetition changes nothing.
+    /// Approves an untrusted commit, or retries a failed event. Idempotent.
     pub(crate) fn approve_event(
         &mut self,
         turn: &Turn,
@@ -151,7 +159,7 @@ impl State {
                     .map(|it| it.0)
                     .collect()
             }
-            // It would deploy what is older, and cancel what is newer.
+            // Retrying a superseded event would deploy older code and cancel newer runs.
             Progress::Failed if self.is_overtaken(&event.definition) => {
                 return Err(Rejection::EventEnded);
             }
@@ -173,7 +181,8 @@ impl State {
         Ok(())
     }
 
-    /// Admits the run that imports the event's commit. `after`: the one before, which failed, and goes.
+    /// Admits the run that imports the event's commit. `after` is the previous import run, which
+    /// failed and is removed.
     pub(crate) fn import_event(
         &mut self,
         turn: &mut Turn,
@@ -190,7 +199,7 @@ impl State {
         Ok(())
     }
 
-    /// From here on its forge is owed the statuses. An import that went well is forgotten.
+    /// Finishes an event and queues its commit statuses. A successful import run is removed.
     pub(crate) fn end_event(
         &mut self,
         turn: &Turn,
@@ -245,7 +254,10 @@ impl State {
         Ok(())
     }
 
-    /// The retry of an earlier event's run tells no more under this name. `yields`: unless there is one; false then.
+    /// Takes over a commit status from the runs of earlier events, so that retrying those runs no
+    /// longer updates the status.
+    ///
+    /// If `yields` is true and such a run exists, changes nothing and returns false.
     fn take_check(&mut self, (project, number): EventKey, check: &CheckKey, yields: bool) -> bool {
         let earlier =
             self.events_of(project).filter(|(other, it)| *other != number && it.commit == check.1);
@@ -259,7 +271,7 @@ impl State {
         !yields || runs.is_empty()
     }
 
-    /// The project runs nothing of forks any more.
+    /// Fails all events that await approval, after the project has disabled workflows from forks.
     pub(crate) fn turn_strangers_away(&mut self, turn: &Turn, project: ProjectId) {
         for number in self.asking(project).map(|it| it.0).collect::<Vec<_>>() {
             self.turn_away(
@@ -301,7 +313,8 @@ impl State {
         }
     }
 
-    /// The group that this one goes on from has given out later numbers, which links and people still have.
+    /// After a restore, skips `gap` event numbers. The previous cluster may have issued later
+    /// numbers, which links and users still refer to.
     pub(crate) fn skip_event_numbers(&mut self, turn: &Turn, gap: u64) {
         for project in self.projects().map(|it| it.id).collect::<Vec<_>>() {
             let Some((number, last)) = self.events_of(project).next_back() else { continue };
@@ -342,7 +355,8 @@ impl State {
         }
     }
 
-    /// Moves the event's head, or its schedule. Answers why nothing is to run.
+    /// Updates the head or the schedule that the event refers to. Returns a reason if the event
+    /// must not start any runs.
     fn take_news(
         &mut self,
         turn: &Turn,
@@ -376,7 +390,8 @@ impl State {
             return Ok(Some(self.notes().later_push_came_first()));
         }
         match self.move_head(&new.repository, moved) {
-            // No poll would find it again.
+            // Accept the webhook even though its head cannot be stored, because no poll would find
+            // the event again.
             Err(_) if new.cause == Cause::Hook => {
                 self.heads.set(&(new.repository.clone(), moved.head.clone()), None);
                 Ok(None)
@@ -385,17 +400,18 @@ impl State {
         }
     }
 
-    /// Who has approved this commit before.
+    /// The principal that has already approved this commit, if any.
     fn approval(&self, project: ProjectId, new: &NewEvent) -> Option<Principal> {
         let mut same = self
             .events_of(project)
             .filter(|(_, it)| new.foreign && is_same_commit(&it.definition, new));
-        // What was merged is on a branch of the project.
+        // A merged pull request needs no approval, because its commit is on a branch of the
+        // project.
         let is_merged = new.foreign && new.pull > 0 && new.git_ref.starts_with("refs/heads/");
         same.find_map(|(_, it)| it.approved.clone()).or_else(|| is_merged.then(Principal::event))
     }
 
-    /// Of a head only the newest commit asks for approval.
+    /// Closes events that await approval for an older commit of the head that moved.
     pub(super) fn outdate(
         &mut self,
         turn: &Turn,
@@ -419,7 +435,8 @@ impl State {
         }
     }
 
-    /// A stranger whose commit was approved can have it told of again and again: only the newest waits.
+    /// Closes waiting untrusted events that duplicate `new`. After a commit is approved, its author
+    /// could otherwise trigger any number of events for it.
     fn supersede(&mut self, turn: &Turn, project: ProjectId, new: &NewEvent) {
         let is_older = |it: &Event| {
             it.progress == Progress::Waits
@@ -437,7 +454,8 @@ impl State {
         }
     }
 
-    /// The oldest that asks gives way to anything. It can still be approved.
+    /// If the project's event queue is full, fails the oldest event that awaits approval. That
+    /// event can still be approved later.
     fn make_room(&mut self, turn: &Turn, project: ProjectId) -> Result<(), Rejection> {
         let oldest = self.asking(project).next().map(|it| it.0);
         if let Some(number) = oldest.filter(|_| self.open_of(project).count() >= OPEN_MAX) {
@@ -464,7 +482,7 @@ impl State {
         self.open_of(project).filter(|(_, it)| it.progress == Progress::Asks)
     }
 
-    /// Owes the forge a status of the event as a whole.
+    /// Queues a commit status for the event as a whole, as opposed to one of its workflows.
     fn tell_of_event(
         &mut self,
         turn: &Turn,
@@ -481,7 +499,8 @@ impl State {
         }
     }
 
-    /// The event, if it waits, or if this is its import and has ended.
+    /// Returns the event if it is ready for its next step: either it is waiting and `after` is
+    /// `None`, or `after` is its import run and has ended.
     fn event_after(&self, key: EventKey, after: Option<RunId>) -> Result<Event, Rejection> {
         let event = self.known_event(key)?;
         let want = after.map_or(Progress::Waits, |run| Progress::Imports { run });
@@ -505,7 +524,7 @@ impl State {
     }
 }
 
-/// In the same pull request, or outside of any.
+/// Whether both events have the same repository, commit and pull request (or no pull request).
 fn is_same_commit(one: &NewEvent, other: &NewEvent) -> bool {
     !one.commit.is_empty()
         && (&one.repository, one.pull, &one.commit)

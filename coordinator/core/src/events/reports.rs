@@ -1,5 +1,7 @@
-//! Statuses that forges are owed. A row is there until its forge has taken the last word, and the newest
-//! under a key is the only one: so an older run of the same commit never has the last word.
+//! Tracks the commit statuses that must still be sent to forges.
+//!
+//! A row exists until the forge has accepted the final status. Each key holds only the newest
+//! status, so an older run of the same commit can never overwrite the status of a newer run.
 
 use std::sync::Arc;
 
@@ -12,11 +14,12 @@ use crate::level::LEVEL_FIFTH;
 use crate::limits::at_most;
 use crate::state::{State, Turn};
 
-/// Reports of all repositories, beyond which only those of runs are added, which are bounded themselves.
+/// Maximum number of pending statuses across all repositories. Statuses of runs are exempt, because
+/// the number of runs is already bounded.
 const REPORTS_MAX: usize = 100_000;
 
 impl State {
-    /// Those of one repository, by commit and context.
+    /// The repository's pending statuses, sorted by commit and context.
     pub fn reports<'a>(
         &'a self,
         repository: &'a str,
@@ -29,12 +32,13 @@ impl State {
         self.reports.get(key).map(Arc::as_ref)
     }
 
-    /// The status that the run has at its forge.
+    /// The commit status that the run reports to.
     pub fn check_of(&self, run: RunId) -> Option<&Check> {
         self.checks.get(&run).map(Arc::as_ref)
     }
 
-    /// Those that are another version by now, or of a run that goes on, are passed over.
+    /// Removes pending statuses that were delivered or given up. Skips a status whose version has
+    /// changed or whose run is still in progress.
     pub(crate) fn settle_reports(&mut self, reports: &[(Check, u64)]) -> Result<(), Rejection> {
         self.check_level(LEVEL_FIFTH)?;
         at_most("number of reports", reports.len(), REPORTS_PER_PROPOSAL_MAX)?;
@@ -55,14 +59,14 @@ impl State {
         Ok(())
     }
 
-    /// The run goes on again.
+    /// Queues the run's commit status again, after a retry.
     pub(crate) fn report_again(&mut self, turn: &Turn, run: RunId) {
         if let Some(check) = self.check_of(run) {
             self.owe(turn, check.key(), check.event, About::Run { run });
         }
     }
 
-    /// The run is about to be forgotten: what is still owed of it is put into words.
+    /// Prepares for the run's removal by converting its pending status to fixed text.
     pub(crate) fn forget_check(&mut self, turn: &Turn, run: RunId) {
         let Some(check) = self.check_of(run).cloned() else { return };
         self.checks.set(&run, None);

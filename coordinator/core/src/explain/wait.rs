@@ -1,4 +1,4 @@
-//! What a job waits for, in words.
+//! The reasons why a job can wait, and their messages.
 
 use std::fmt;
 
@@ -7,18 +7,19 @@ use steading_model::{FOREIGN_PREFIX, JobId, Provisioning, Resources, RunId, plai
 use crate::notes::Notes;
 use crate::rows::Member;
 
-/// Most labels that a sentence names. Rows have it.
+/// Maximum number of labels listed in a message. The message is stored in rows, so this value
+/// affects the hash chain.
 const LABELS_TOLD_MAX: usize = 10;
 
 /// The reason why a job waits. `Display` formats the reason as a sentence for users. The alternate
 /// form (`{:#}`) leaves out trailing details: the position in a queue and the list of known labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// The farm was restored, and nobody has resumed it.
+    /// The farm is paused after a restore.
     Held,
-    /// Its run is still being submitted.
+    /// The job's run is still being submitted.
     Seal,
-    /// Another one has the concurrency group of the run, or of the job.
+    /// Another run or job holds the concurrency group of this job or of its run.
     Group {
         who: Member,
         group: String,
@@ -26,13 +27,13 @@ pub enum Wait {
         of: Option<String>,
         ahead: usize,
     },
-    /// Its environment asks for what it lacks.
+    /// The job's deployment request does not meet the environment's rules yet.
     Request {
         number: u64,
         environment: String,
         lacks: Vec<String>,
     },
-    /// Another request has the release's place in the environment.
+    /// Another request is deploying a release with the same name to the environment.
     Target {
         environment: String,
         holder: u64,
@@ -41,17 +42,17 @@ pub enum Wait {
     MaxParallel {
         max: u32,
     },
-    /// Its project holds as many slots as it may.
+    /// The job's project has reached its slot limit.
     Slots {
         max: u32,
     },
-    /// No agent was ever here.
+    /// The farm has no known agents.
     NoAgent,
     NoLabel {
         label: String,
         known: Vec<String>,
     },
-    /// There is an agent for each label, but none for all of them.
+    /// Each label is on some agent, but no single agent has all of the labels.
     NoLabels {
         labels: Vec<String>,
     },
@@ -65,7 +66,8 @@ pub enum Wait {
     NotConnected {
         agents: Vec<String>,
     },
-    /// They have said that they leave, or were away for long.
+    /// The matching agents have announced that they are leaving, or have been disconnected for a
+    /// long time.
     Left {
         agents: Vec<String>,
     },
@@ -75,34 +77,35 @@ pub enum Wait {
     },
     NotTaking {
         agents: Vec<String>,
-        /// They stay, and have nothing left to finish: as a rule somebody forgot them.
+        /// Whether all these agents are idle and not shutting down, which usually means that an
+        /// operator forgot to uncordon them.
         rest: bool,
     },
-    /// They have room, but took none of what they were offered.
+    /// The matching agents have free capacity, but declined their offers.
     Declined {
-        /// With what each said.
+        /// Each agent's name and its reason for declining.
         agents: Vec<(String, String)>,
     },
-    /// They have lost attempts of it, and another one would do.
+    /// These agents lost earlier attempts of the job, so the job waits for another matching agent.
     Elsewhere {
         agents: Vec<String>,
     },
     /// The job may have side effects, so it waits briefly for an agent that cannot be preempted.
     OnDemand,
-    /// All agents that would do are full.
+    /// All matching agents are busy.
     Full {
         agents: usize,
         ahead: usize,
         next: Option<JobId>,
     },
-    /// An agent has room for it.
+    /// An agent has free capacity for the job.
     Turn {
         ahead: usize,
     },
 }
 
 impl Wait {
-    /// Whether no agent that is known could ever run the job.
+    /// Whether no known agent could ever run the job.
     pub const fn is_hopeless(&self) -> bool {
         match self {
             Self::NoAgent
@@ -144,7 +147,7 @@ impl Wait {
         stored.why_hopeless(notes).unwrap_or_default()
     }
 
-    /// Why no known agent could run the job; `None` unless [`Self::is_hopeless`].
+    /// Why no known agent could run the job. `None` unless [`Self::is_unplaceable`].
     fn why_hopeless(&self, notes: Notes) -> Option<String> {
         Some(match self {
             Self::NoAgent => notes.no_agents(),
@@ -178,7 +181,8 @@ impl Wait {
         })
     }
 
-    /// Whether it may take longer than a queue does, so that whoever watches wants to know.
+    /// Whether the wait may last longer than ordinary queueing, and so should be shown to users who
+    /// follow the run.
     pub const fn is_worth_telling(&self) -> bool {
         let out_of_reach = matches!(
             self,
@@ -199,7 +203,8 @@ impl Wait {
     }
 }
 
-/// How the labels begin that tell what an agent can do. No person writes them.
+/// The prefix of the internal labels that describe an agent's capabilities. Users never write these
+/// labels.
 const ABILITY: &str = "steading.";
 
 impl fmt::Display for Wait {

@@ -1,4 +1,5 @@
-//! Agents as a pass sees them, and which is best for a job.
+//! Tracks the free capacity of agents during a placement pass, and selects the best agent for a
+//! job.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,25 +12,25 @@ use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
 
-/// Agents that are alike but for their room.
+/// A group of agents with the same labels, machine type and pool.
 pub(super) struct Class<'a> {
     pub(super) labels: &'a [String],
     pub(super) provisioning: Provisioning,
     pub(super) pool: &'a str,
-    /// Those with a free slot.
+    /// The agents that have a free slot.
     pub(super) free: BTreeSet<Free>,
-    /// How many are connected, by size.
+    /// The number of connected agents of each size.
     pub(super) sizes: BTreeMap<Resources, usize>,
-    /// The most CPU and the most memory that one of them has free.
+    /// The most free CPU and the most free memory of any agent in the class.
     pub(super) most: Resources,
 }
 
-/// An agent with a free slot. Ordered by how much is free.
+/// An agent with a free slot. Values are ordered by free capacity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Free {
     pub(super) slots: u32,
     pub(super) room: Resources,
-    /// Of equals the oldest.
+    /// Reversed, so that ties go to the oldest agent.
     pub(super) agent: Reverse<AgentId>,
     pub(super) incarnation: Incarnation,
 }
@@ -44,7 +45,7 @@ impl Free {
         }
     }
 
-    /// What is left of it beside a job with such needs.
+    /// The capacity that remains after adding a job that needs these resources.
     pub(super) fn beside(self, needs: Resources) -> Self {
         Self { slots: self.slots.saturating_sub(1), room: self.room.minus(needs), ..self }
     }
@@ -55,13 +56,15 @@ impl<'a> Pass<'a> {
         Lost::of(self.state, job, self.now, self.connected)
     }
 
-    /// Whether the job leaves free spot agents unused for now. A job that fits nowhere does not.
+    /// Whether the job is waiting for an on-demand agent although a spot agent may be free. False
+    /// for a job that fits on no agent.
     pub(super) fn waits_for_on_demand(&self, job: &Job, lane: &Lane) -> bool {
         !self.full.contains(&(kind(lane), lane.resources))
             && on_demand::is_awaited(self.state, job, self.now, self.connected)
     }
 
-    /// Whether an agent with these labels lacks no more for the lane's jobs than any other.
+    /// Whether an agent with these labels is missing no more tools for the lane's jobs than any
+    /// other agent.
     pub(super) fn is_equipped(
         &self,
         lane: &Lane,
@@ -77,7 +80,7 @@ impl<'a> Pass<'a> {
         self.restricted.get(&agent).and_then(Option::as_ref).is_none_or(|only| only == project)
     }
 
-    /// The best agent for the job of those with room, and its class.
+    /// The best agent with free capacity for the job, and the index of the agent's class.
     pub(super) fn best(&mut self, job: &Job, lane: &'a Lane) -> Option<(usize, Free)> {
         let needs = lane.resources;
         if self.full.contains(&(kind(lane), needs)) {
@@ -103,7 +106,7 @@ impl<'a> Pass<'a> {
                 let is_other = job.agent != Some(agent);
                 best = best.max(Some((is_new, stays, pool, is_well, kind, is_other, *free, at)));
                 if is_new && is_well && is_other {
-                    // Those behind it have less free.
+                    // The remaining agents of this class have less free capacity.
                     break;
                 }
             }

@@ -18,25 +18,28 @@ fn has(labels: &[String], label: &str) -> bool {
     labels.iter().any(|it| plain_label(it) == label)
 }
 
-/// How many programs an agent with these labels lacks that jobs which ask for `wanted` are likely to need.
+/// The number of tools that an agent with `labels` is missing and that a job with the labels
+/// `wanted` probably needs.
 pub(crate) fn lacks(wanted: &[String], labels: &[String]) -> u8 {
     let node = has(labels, NO_NODE_LABEL) && has(wanted, ACTIONS_LABEL);
     let bash = has(labels, NO_BASH_LABEL) && !has(wanted, CONTAINERS_LABEL);
     u8::from(node) + u8::from(bash)
 }
 
-/// Whether an agent with these labels lacks any.
+/// Whether an agent with these labels is missing any tool.
 pub(super) fn lacks_any(labels: &[String]) -> bool {
     has(labels, NO_NODE_LABEL) || has(labels, NO_BASH_LABEL)
 }
 
-/// The fewest programs that any agent lacks which could run the project's jobs of this lane. The
-/// jobs go to no agent that lacks more. Busy, cordoned and disconnected agents count, because a
-/// change of leader would otherwise fail jobs. Agents that have left do not count.
+/// The fewest tools that any agent is missing, among the agents that could run the project's jobs
+/// of this lane. The jobs are never assigned to an agent that is missing more.
+///
+/// Busy, cordoned and disconnected agents count, because a change of leader would otherwise fail
+/// jobs. Agents that have left do not count.
 pub(crate) fn least(state: &State, lane: &Lane, project: &ProjectName) -> u8 {
     let there = state.agents().filter(|it| !it.removed && !it.retired);
     let able = there.filter(|it| it.serves(project) && could_run(it, lane));
     let mut lacked = able.map(|it| lacks(&lane.labels, &it.definition.labels));
-    // The usual farm is done with its first agent.
+    // Stop at the first agent that is missing nothing, which is usually the first agent.
     lacked.try_fold(u8::MAX, |least, it| (it > 0).then(|| least.min(it))).unwrap_or(0)
 }

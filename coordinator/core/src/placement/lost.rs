@@ -1,5 +1,7 @@
-//! Keeps a job away from agents that have lost its attempts. A broken agent fails at once, and so is
-//! the only free one of a full farm: it would use up the attempts of the whole queue within seconds.
+//! Keeps a job away from agents that have lost its attempts.
+//!
+//! A broken agent fails jobs immediately, so on a full farm it is the only free agent. Without this
+//! rule, it would use up the attempts of every queued job within seconds.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -11,16 +13,19 @@ use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
 
-/// How long a job waits for another agent after its second loss, milliseconds; four times as long after
-/// each further one. Not after the first, and not for ever: its agent may be well, and the others busy.
+/// How long a job waits for another agent after its second lost attempt, in milliseconds. Each
+/// further loss quadruples the wait, up to `WAITS_MS_MAX`.
+///
+/// There is no wait after the first loss, and the wait is bounded, because the agent may be healthy
+/// while all others are busy.
 const WAITS_MS: u64 = 30_000;
 const WAITS_MS_MAX: u64 = 480_000;
 
-/// Where a job has lost attempts by the farm's fault, but for preemptions.
+/// The agents on which a job has lost attempts to infrastructure failures other than preemption.
 #[derive(Debug, Default)]
 pub(crate) struct Lost {
     pub(crate) at: BTreeSet<AgentId>,
-    /// It goes to none of them, though it has to wait for another one.
+    /// Whether the job avoids all these agents even if it has to wait for another agent.
     pub(crate) waits: bool,
 }
 

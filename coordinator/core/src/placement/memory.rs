@@ -1,4 +1,5 @@
-//! What a leader remembers from pass to pass: whose turn it was, and which agents are kept.
+//! The state that the leader keeps in memory between placement passes: each project's last turn,
+//! and the reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,22 +9,23 @@ use super::room::Rooms;
 use crate::proposal::NewAgent;
 use crate::rows::Agent;
 
-/// For so many turns it is remembered whose they were.
+/// The number of recent turns that are remembered.
 const TURNS_MAX: u64 = 4_096;
 
-/// What one pass tells the next.
+/// The state that is carried from one placement pass to the next.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
-    /// Agents that have lately lost a job or would decline one, as the leader says before a pass.
+    /// Agents that recently lost a job or would decline an offer. The leader sets this before each
+    /// pass.
     pub avoided: BTreeSet<AgentId>,
     pub(super) rooms: Rooms,
-    /// How many there were.
+    /// The total number of turns taken.
     pub(super) turns: u64,
-    /// By project, which turn was its last one on agents that are alike.
+    /// Each project's last turn on each class of agents.
     pub(super) last: BTreeMap<ProjectName, BTreeMap<Alike, u64>>,
 }
 
-/// What agents of a class have in common: labels, kind of machine and pool.
+/// Identifies a class of agents by labels, machine type and pool.
 type Alike = (Vec<String>, Provisioning, String);
 
 impl Memory {

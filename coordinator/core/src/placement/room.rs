@@ -1,14 +1,16 @@
-//! Room that is kept for a large job.
+//! Reserves capacity on an agent for a large job that smaller jobs keep overtaking.
 //!
-//! Nobody knows how long jobs take. So of those that run on an agent that is kept, only those are
-//! taken to end that do not fit beside the large one; all others may stay for days. What begins there
-//! has to fit beside it and them, and holds it up in no case.
+//! # Design
 //!
-//! Nor does anybody know whether it is in vain: an agent is kept for half as long as the job was passed
-//! by, then it is everybody's for as long.
-//!
-//! None is kept where a job as large as this one has to end first, as long as there is another one:
-//! its end makes room enough, and turns decide who gets that.
+//! - Job durations are unknown. A reservation therefore waits only for the running jobs that cannot
+//!   share the agent with the large job, and assumes that all other jobs may run for days. A new
+//!   job may start on the agent only if it fits beside both the large job and those other jobs, so
+//!   it never delays the large job.
+//! - A reservation may never succeed. It therefore lasts half as long as the job has been waiting,
+//!   and the agent is then open to all jobs for the same length of time.
+//! - An agent is not reserved if a job at least as large must finish there first and another agent
+//!   can be reserved instead. The end of that job frees enough capacity, and the normal turn order
+//!   decides which job follows it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,48 +22,51 @@ use crate::index::Lane;
 use crate::proposal::{NewAgent, NewJob};
 use crate::rows::{Agent, Job, JobStatus};
 
-/// Agents that are kept at once: half of those that would do for a job, or these, but never more
-/// than those.
+/// Bounds on the number of agents that are reserved at once. Within these bounds, half of the
+/// matching agents may be reserved.
 const KEPT_MIN: usize = 2;
 const KEPT_MAX: usize = 16;
 
-/// Jobs that are left to follow another one, in one pass, and agents that are looked at for each.
+/// Per pass, the maximum number of jobs that wait to follow a running job, and the maximum number
+/// of agents examined for each of them.
 const FOLLOWERS_MAX: usize = 16;
 const FOLLOWED_MAX: usize = 64;
 
-/// For how long an agent is kept at least and at most, milliseconds. (A job may take as long as the
-/// latter, unless it says otherwise.)
+/// The minimum and maximum duration of a reservation, in milliseconds. The maximum equals the
+/// default job timeout.
 const KEPT_MS: u64 = 300_000;
 const KEPT_MS_MAX: u64 = 21_600_000;
 
-/// How long an agent may be away that is kept, milliseconds.
+/// How long a reserved agent may be disconnected before its reservation ends, in milliseconds.
 const AWAY_MS: u64 = 120_000;
 
-/// How long it stays kept once its job was offered to it or another one, milliseconds: agents decline.
+/// How long a reservation lasts after its job was offered to any agent, in milliseconds. The agent
+/// may still decline the offer.
 const OFFERED_MS: u64 = 60_000;
 
-/// What a leader remembers of it.
+/// The reservation state that the leader keeps between passes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rooms {
     kept: BTreeMap<AgentId, Kept>,
-    /// Since when a job is passed by.
+    /// When each job started to be overtaken.
     passed: BTreeMap<JobId, Timestamp>,
 }
 
-/// For whom an agent is kept, or was.
+/// A current or expired reservation of an agent.
 #[derive(Clone, Debug)]
 pub(super) struct Kept {
     job: JobId,
-    /// How many times the job had failed: the next agent is another one.
+    /// The job's number of failed attempts when the reservation was made. After another failure the
+    /// reservation no longer applies, so that the job tries another agent.
     failures: u32,
     since: Timestamp,
     for_ms: u64,
-    /// When it was there.
+    /// When the agent was last seen connected.
     seen: Timestamp,
 }
 
 impl Kept {
-    /// How often it was kept for that long since then.
+    /// The number of whole reservation periods that have elapsed since the reservation began.
     fn times(&self, now: Timestamp) -> u64 {
         now.since_ms(self.since) / self.for_ms
     }
@@ -71,13 +76,13 @@ impl Kept {
     }
 }
 
-/// How many attempts ended: what an agent declined was none.
+/// The number of the job's attempts that failed. A declined offer does not count.
 const fn failures(job: &Job) -> u32 {
     job.infrastructure_retries + job.user_retries + job.preemptions
 }
 
 impl Free {
-    /// The agent, were nothing there.
+    /// The agent's capacity when it runs no jobs.
     fn all_of(agent: &Agent) -> Self {
         let NewAgent { slots, resources: room, .. } = *agent.definition;
         Self { slots, room, agent: Reverse(agent.id), incarnation: agent.incarnation }
@@ -89,8 +94,8 @@ impl Free {
 }
 
 impl<'a> Pass<'a> {
-    /// Starts the jobs for which an agent is kept where there is room by now, and keeps it for the
-    /// others.
+    /// Assigns each job with a reservation if its agent now has enough free capacity, and otherwise
+    /// keeps that capacity reserved.
     pub(super) fn keep_room(
         &mut self,
         Rooms { kept, passed }: &mut Rooms,
@@ -103,7 +108,8 @@ impl<'a> Pass<'a> {
         kept.retain(|agent, _| self.state.agent(*agent).is_some());
         for (id, kept) in kept.iter_mut().filter(|(_, kept)| !kept.is_in_force(now)) {
             if self.runs_there(kept, *id).is_some() {
-                // It is everybody's once that has ended.
+                // Restart the open period, so that the agent is open to all jobs for a full period
+                // after this job ends.
                 kept.since = Timestamp::from_ms(now.as_ms().saturating_sub(kept.for_ms));
             }
         }
@@ -118,7 +124,7 @@ impl<'a> Pass<'a> {
             if now.since_ms(kept.seen) >= AWAY_MS
                 || !(waits || self.state.job(kept.job).is_some_and(|job| self.is_offered(job)))
             {
-                // Its time is over, and as long a time for all begins.
+                // End the reservation now. An open period of the same length begins.
                 kept.for_ms = now.since_ms(kept.since).max(1);
             }
         }
@@ -141,15 +147,15 @@ impl<'a> Pass<'a> {
                     self.assign(job, (at, free), lane, project);
                 }
                 Some(there) => self.keep(job, there),
-                // It is full, or away.
+                // The agent is full or disconnected.
                 None => self.claim(job, *agent),
             }
         }
         self.began_in_room = self.assignments.len();
     }
 
-    /// Keeps an agent for a job from now on, if that was passed by for long. False: there is none
-    /// that could be kept.
+    /// Reserves an agent for a job that has been overtaken for long enough, or lets the job follow
+    /// a running job. Returns false if neither is possible.
     pub(super) fn begin_to_keep(
         &mut self,
         job: &Job,
@@ -158,7 +164,8 @@ impl<'a> Pass<'a> {
     ) -> bool {
         let (now, alike) = (self.now, (kind(lane), lane.resources));
         let NewJob { concurrency, max_parallel, .. } = &*job.definition;
-        // Else it did not wait for an agent alone, and only who leads knows for how long.
+        // The queue time is the start of the wait only if the job waited for nothing but an agent.
+        // Otherwise the wait is measured from when the leader first skipped the job.
         let in_group = self.state.run(job.run).is_none_or(|it| it.definition.concurrency.is_some());
         let is_alone = concurrency.is_none() && !in_group && *max_parallel == 0;
         let is_known = is_alone && job.attempts == 0;
@@ -186,13 +193,13 @@ impl<'a> Pass<'a> {
             self.hopeless.extend(alike);
             return false;
         };
-        // In this pass nobody else follows the one there.
+        // Claim the agent, so that no other job in this pass follows the same running job.
         self.followers += 1;
         self.claim(job, free.agent.0);
         true
     }
 
-    /// Whether no more agents may be kept of those that would do for the lane.
+    /// Whether the limit on reservations is reached among the agents that match the lane.
     fn is_enough(
         &mut self,
         lane: &'a Lane,
@@ -208,7 +215,7 @@ impl<'a> Pass<'a> {
             == most
     }
 
-    /// The job, if it still waits and may start.
+    /// The reservation's job with its lane and project, if the job is still queued and may start.
     fn waiting(&self, kept: &Kept) -> Option<(&'a Job, &'a Lane, &'a ProjectName)> {
         let job = self.state.job(kept.job).filter(|job| job.is_queued() && !job.waits)?;
         self.state.run(job.run).filter(|run| run.is_started())?;
@@ -217,14 +224,15 @@ impl<'a> Pass<'a> {
         may_start.then_some((job, lane, project_of(self.state, job)?))
     }
 
-    /// Since when the agent has the job.
+    /// When the reservation's job was leased to this agent, or `None` if the agent does not run the
+    /// job.
     fn runs_there(&self, kept: &Kept, there: AgentId) -> Option<Timestamp> {
         let job = self.state.job(kept.job)?;
         let is_there = matches!(job.status, JobStatus::Leased { agent, .. } if agent == there);
         is_there.then_some(job.started)
     }
 
-    /// Whether the agent that has the job may give it back.
+    /// Whether the job was leased so recently that its agent may still decline it.
     fn is_offered(&self, job: &Job) -> bool {
         matches!(job.status, JobStatus::Leased { .. })
             && self.now.since_ms(job.started) < OFFERED_MS
@@ -240,7 +248,8 @@ impl<'a> Pass<'a> {
         })
     }
 
-    /// Others get what holds up the job in no case.
+    /// Reduces the agent's free capacity to the amount that other jobs can use without ever
+    /// delaying `job`.
     fn keep(&mut self, job: &Job, (at, free): (usize, Free)) {
         let agent = free.agent.0;
         let Some(row) = self.state.agent(agent) else { return };
@@ -255,7 +264,8 @@ impl<'a> Pass<'a> {
         self.claim(job, agent);
     }
 
-    /// For its project it counts as if the job ran there.
+    /// Marks the agent as claimed, and counts the claim like a running job in the project's turn
+    /// order.
     fn claim(&mut self, job: &Job, agent: AgentId) {
         self.claimed.insert(agent);
         let at = self.state.agent(agent).and_then(|agent| self.class_of(agent));
@@ -266,8 +276,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The agent with most room that could be kept, or on which the job would follow one that is as
-    /// large, and its class.
+    /// The agent with the most free capacity that could be reserved, and the index of its class. If
+    /// `follows` is true, looks instead for an agent on which the job could follow a job of at
+    /// least its size.
     fn nearest(
         &self,
         lane: &'a Lane,
@@ -280,7 +291,8 @@ impl<'a> Pass<'a> {
             let agent = free.agent.0;
             !self.claimed.contains(&agent)
                 && kept.get(&agent).is_none_or(|kept| {
-                    // It was everybody's for long enough, also beside the job that it was kept for.
+                    // The agent must have been open to all jobs for a full period. Time spent
+                    // running the reservation's job counts.
                     let runs = self.runs_there(kept, agent);
                     kept.times(now) > 1
                         || runs.is_some_and(|since| now.since_ms(since) > kept.for_ms)
@@ -296,22 +308,23 @@ impl<'a> Pass<'a> {
         found.max().map(|(free, at)| (at, free))
     }
 
-    /// Whether a job that is as large runs there, or is about to, and has to end before one with such
-    /// needs begins.
+    /// Whether the agent runs, or is about to run, a job that is at least as large as `needs` and
+    /// that must end before a job of that size can start.
     fn follows_equal(&self, agent: AgentId, needs: Resources) -> bool {
         let Some(row) = self.state.agent(agent) else { return false };
         let beside = Free::all_of(row).beside(needs);
         self.running(agent).any(|it| needs.fits(it) && !beside.has_room_for(it))
     }
 
-    /// What the jobs need that run there, or are about to.
+    /// The resources of each job that the agent runs or is about to run.
     fn running(&self, agent: AgentId) -> impl Iterator<Item = Resources> {
         let new = self.assignments.iter().filter(move |it| it.agent == agent);
         let new = new.filter_map(|it| self.state.job(it.job));
         self.state.leases_of(agent).chain(new).map(|job| job.definition.resources)
     }
 
-    /// The agent, if it has a free slot that nobody took yet, and its class.
+    /// The agent's free capacity and class index, if it has a free slot and this pass has not used
+    /// any of its capacity.
     fn free_on(&self, agent: AgentId) -> Option<(usize, Free)> {
         let agent = self.state.agent(agent)?;
         let (at, free) = (self.class_of(agent)?, Free::of(self.state, agent));

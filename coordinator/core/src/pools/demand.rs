@@ -1,7 +1,8 @@
-//! Where the jobs that wait would go: first fit, the largest first.
+//! Estimates how many pods each pool needs, by packing the queued jobs into agents (first fit,
+//! largest job first).
 //!
-//! For a job that finds no room one pool grows: of those that will do a spot pool, then the one with the
-//! smallest agents, then the one with the fewest labels.
+//! If a job fits nowhere, one matching pool grows. Spot pools are preferred, then pools with
+//! smaller agents, then pools with fewer labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,20 +14,21 @@ use crate::placement::lacks;
 use crate::rows::Agent;
 use crate::state::State;
 
-/// Most kinds of jobs that one plan provides for; others come when these are gone.
+/// Maximum number of kinds of jobs that one plan considers. Later plans consider the remaining
+/// kinds.
 const KINDS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Demand<'a> {
-    /// Members that a job is counted on, by their place.
+    /// The indexes of the pods into which a queued job was packed.
     pub(super) used: BTreeSet<usize>,
-    /// By pool.
+    /// The demand for each pool, by name.
     pub(super) wanted: BTreeMap<&'a str, Wanted>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Wanted {
-    /// Pods beyond those that are there.
+    /// The number of pods needed in addition to the existing pods.
     pub(super) new: u32,
     pub(super) queued: u32,
     pub(super) falls_back: bool,
@@ -54,7 +56,7 @@ pub(super) fn of<'a>(
     for (home, needs, jobs) in homed.take(KINDS_MAX).collect::<Vec<_>>() {
         let left = fill(&mut at_hand, &needs, jobs, &mut demand.used);
         pools[home].wanted.queued += jobs;
-        // It goes on asking for machines while its fallback grows.
+        // The preferred pool keeps requesting machines while its fallback grows.
         pools[home].grow(&needs, left, &mut demand.used);
         let mut grown = vec![home];
         while let Some(&last) = grown.last().filter(|last| pools[**last].is_stalled && left > 0) {
@@ -75,17 +77,18 @@ pub(super) fn of<'a>(
     demand
 }
 
-/// What a job needs. Ordered by how hard that is to find.
+/// A job's requirements, ordered from easiest to hardest to satisfy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Needs<'a> {
     resources: Resources,
     provisioning: Option<Provisioning>,
     labels: (usize, &'a [String]),
-    /// See [`lacks::least`].
+    /// See [`missing_tools::fewest_missing`].
     least_lacked: u8,
 }
 
-/// How many jobs could start if there were room, of those that some pool `serves`.
+/// Counts the queued jobs that could start if there were capacity, per set of requirements. Ignores
+/// requirements for which `serves` is false.
 fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs<'_>, u32> {
     let mut waiting = BTreeMap::new();
     let mut slots_left: BTreeMap<_, _> = state.limited_slots().collect();
@@ -115,7 +118,7 @@ fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs
     waiting
 }
 
-/// What is free of an agent, or of one to come.
+/// The free capacity of an existing or future agent.
 #[derive(Clone, Copy, Debug)]
 struct Room<'a> {
     member: Option<usize>,
@@ -141,7 +144,7 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// How many such jobs fit.
+    /// How many jobs with these requirements fit.
     fn holds(&self, needs: &Needs<'_>) -> u32 {
         let times = |free: u32, needed| free.checked_div(needed).unwrap_or(u32::MAX);
         let by_cpu = times(self.free.cpu_milli, needs.resources.cpu_milli);
@@ -154,7 +157,7 @@ impl<'a> Room<'a> {
         if will_do { jobs } else { 0 }
     }
 
-    /// Takes as many of the jobs as fit; how many.
+    /// Allocates capacity for up to `jobs` jobs, and returns how many fit.
     fn take(&mut self, needs: &Needs<'_>, jobs: u32) -> u32 {
         let taken = self.holds(needs).min(jobs);
         self.slots -= taken;
@@ -164,7 +167,7 @@ impl<'a> Room<'a> {
     }
 }
 
-/// Puts jobs where they fit; how many are left.
+/// Packs jobs into the available capacity, and returns how many did not fit.
 fn fill(rooms: &mut [Room<'_>], needs: &Needs<'_>, jobs: u32, used: &mut BTreeSet<usize>) -> u32 {
     let mut left = jobs;
     for room in rooms {
@@ -178,8 +181,11 @@ fn fill(rooms: &mut [Room<'_>], needs: &Needs<'_>, jobs: u32, used: &mut BTreeSe
     left
 }
 
-/// Room on machines that are there: of agents of no pool, of busy ones, of idle ones, and of those that start.
-/// Not of those that are late: a pool with a broken image would keep all others from growing.
+/// The free capacity of existing machines, in packing order: agents outside any pool, busy agents,
+/// idle agents, and starting pods.
+///
+/// Late pods are excluded. Otherwise a pool with a broken image would keep all other pools from
+/// growing.
 fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) -> Vec<Room<'a>> {
     let in_pods: BTreeSet<_> = members.iter().filter_map(|it| Some(it.agent?.id)).collect();
     let others = look.answering.iter().filter(|(id, _)| !in_pods.contains(id));
@@ -189,7 +195,7 @@ fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) ->
     serving.sort_by_key(|(_, it)| (it.leases == 0, it.agent.is_none()));
     for (at, member) in serving {
         let pool = pools.iter().find(|it| it.pool.name == member.pod.pool);
-        // Its jobs are back in the queue, and must not wait for it.
+        // A lost agent's jobs are back in the queue and must not wait for that agent.
         let is_lost = member.has_been(Standing::Away, look.now);
         let is_due = member.known.standing == Standing::Starting
             && !member.is_late(look.now)
@@ -208,14 +214,14 @@ fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) ->
     rooms
 }
 
-/// A pool, and the room of its pods that have no machine yet, or are late.
+/// A pool that may grow, with the capacity of its unscheduled and late pods.
 #[derive(Debug)]
 struct Growing<'a> {
     pool: &'a Pool,
-    /// Of one pod more.
+    /// The capacity of one new pod.
     new: Room<'a>,
     rooms: Vec<Room<'a>>,
-    /// Pods, machines or agents cannot be had.
+    /// Whether the pool is failing to get pods, nodes or working agents.
     is_stalled: bool,
     wanted: Wanted,
 }
@@ -231,12 +237,14 @@ impl<'a> Growing<'a> {
             slots: pool.slots,
             free: pool.resources,
         };
-        // An agent knows better than its template, or the pool would grow for jobs that it never takes.
+        // Prefer a real agent's capacity to the template's values. Otherwise the pool could grow
+        // for jobs that its agents never accept.
         let new = own.clone().find_map(|(_, it)| it.agent).map_or(promised, Room::whole);
         let works = own.clone().any(|(_, it)| it.known.standing == Standing::Ready);
         let is_unscheduled = |it: &Member<'_>| it.known.standing == Standing::Unscheduled;
         let pending = own.filter(|(_, it)| is_unscheduled(it) || it.is_late(look.now));
-        // Beside agents that work, one that is late says nothing of the next one.
+        // If the pool has working agents, one late pod does not mean that the next pod will be late
+        // too.
         let in_vain = pending.clone().filter(|(_, it)| is_unscheduled(it) || !works);
         Self {
             pool,
@@ -247,7 +255,7 @@ impl<'a> Growing<'a> {
         }
     }
 
-    /// For jobs of which a new pod holds one at least.
+    /// Adds pods until the jobs fit. A new pod must have capacity for at least one of the jobs.
     fn grow(&mut self, needs: &Needs<'_>, jobs: u32, used: &mut BTreeSet<usize>) {
         let mut left = fill(&mut self.rooms, needs, jobs, used);
         while left > 0 && self.wanted.new < self.pool.max {
@@ -256,7 +264,7 @@ impl<'a> Growing<'a> {
             self.rooms.push(room);
             self.wanted.new += 1;
         }
-        // These are only told of.
+        // Pods beyond `max` are counted only for reporting.
         self.wanted.new += left.div_ceil(self.new.holds(needs).max(1));
     }
 }

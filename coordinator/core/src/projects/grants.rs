@@ -1,4 +1,5 @@
-//! Who may do what. Admins need no grant, and agents have what their leases give them.
+//! Grants, which give clients permissions in projects. Admins need no grant, and an agent's
+//! permissions come from its leases.
 
 use std::sync::Arc;
 
@@ -11,8 +12,11 @@ use crate::state::{State, Turn};
 use crate::tenancy::{ANY, Grant, GrantKey, PROJECT_DEFAULT, ProjectKey, Rights};
 
 impl State {
-    /// What all grants together give a client in the project of this name, which need not exist.
-    /// Either may be [`ANY`]: what everybody has, or what one has everywhere.
+    /// The combined permissions that all grants give a client in a project. The project need not
+    /// exist.
+    ///
+    /// Pass [`ANY`] as `client` for the permissions of every client, or as `project` for the
+    /// permissions in every project.
     pub fn rights(&self, client: &str, project: &str) -> Option<Rights> {
         if !self.is_at(LEVEL_THIRD) {
             return Some(Rights { right: Right::Run, vouch: false });
@@ -25,12 +29,12 @@ impl State {
         })
     }
 
-    /// The one row for these two.
+    /// The grant for exactly this client and project, without wildcard matching.
     pub fn grant_of(&self, client: &str, project: &str) -> Option<&Grant> {
         self.grants.get(&(client.to_owned(), project.to_owned())).map(Arc::as_ref)
     }
 
-    /// By principal, then by project.
+    /// All grants, sorted by principal and then by project.
     pub fn grants(&self) -> impl Iterator<Item = (&GrantKey, &Grant)> {
         self.grants.iter().map(|(key, grant)| (key, grant.as_ref()))
     }
@@ -48,13 +52,15 @@ impl State {
             && self.grant_of(ANY, PROJECT_DEFAULT).is_some_and(|it| it.by == Principal::farm())
     }
 
-    /// Whether a grant names this client: then the name is not free, whatever became of its key.
+    /// Whether any grant refers to this client. If so, the client's name stays reserved even after
+    /// its key has expired.
     pub fn has_grant(&self, client: &str) -> bool {
         let mut from = self.grants.range((client.to_owned(), String::new())..);
         from.next().is_some_and(|((who, _), _)| who == client)
     }
 
-    /// `project`: none for all of them. `rights`: none takes the grant away.
+    /// Sets a grant, or removes it if `rights` is `None`. If `project` is `None`, the grant applies
+    /// to all projects.
     pub(crate) fn set_grant(
         &mut self,
         turn: &Turn,
@@ -84,8 +90,10 @@ impl State {
         Ok(())
     }
 
-    /// The coordinator has asked that, on a version of the state that may have been overtaken: who
-    /// loses a right must not take it back by a proposal that was under way.
+    /// Checks a permission again inside `apply`.
+    ///
+    /// The coordinator has already checked it, but against a snapshot that may be stale. A client
+    /// that loses a permission must not regain it through a proposal that was in flight.
     pub(crate) fn check_right(
         &self,
         by: &Principal,
@@ -93,13 +101,14 @@ impl State {
         right: Right,
         vouch: bool,
     ) -> Result<(), Rejection> {
-        // Its word is the forge's.
+        // The event principal acts for the forge and needs no grant.
         if *by == Principal::event() {
             return Ok(());
         }
         let has = self.rights(by.as_str(), project);
         let may = !by.is_client() || has.is_some_and(|it| it.right >= right);
-        // Admins may do everything else. `local` vouches by a grant, as clients do.
+        // Admins have every permission except `vouch`. The `local` principal needs a grant to
+        // vouch, like a client.
         match may && (!vouch || has.is_some_and(|it| it.vouch)) {
             true => Ok(()),
             false => Err(Rejection::RightLost),

@@ -1,4 +1,4 @@
-//! How much of the farm a project has, and may have.
+//! Enforces each project's limits on slots, queued jobs, request IDs and retained runs.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,23 +15,24 @@ use crate::state::State;
 use crate::tenancy::Limits;
 
 impl State {
-    /// What the project of this name has at the moment.
+    /// The project's current use of the farm.
     pub fn load(&self, project: &ProjectName) -> Load {
         self.index.loads.get(project).copied().unwrap_or_default()
     }
 
-    /// How many more leases the project's runs of this trust may hold; none where it has no limit.
+    /// How many more leases the project's runs of this trust level may hold, or `None` if the
+    /// project has no slot limit.
     pub fn slots_left(&self, project: &ProjectName, trust: Trust) -> Option<u32> {
         let max = self.index.limited.get(project)?.0.slots;
         (max > 0).then(|| max.saturating_sub(self.load(project).leased[side(trust)]))
     }
 
-    /// Whether the run's project may hold no more leases for it.
+    /// Whether the run's project has reached its slot limit for the run's trust level.
     pub fn is_at_slots(&self, run: &Run) -> bool {
         self.slots_left(&run.definition.request.project, run.definition.trust()) == Some(0)
     }
 
-    /// [`State::slots_left`] of each project that has a limit, by [`side`].
+    /// [`State::slots_left`] for each project that has a slot limit, indexed by [`trust_index`].
     pub(crate) fn limited_slots(&self) -> impl Iterator<Item = (&ProjectName, [u32; 2])> {
         self.index.limited.keys().filter_map(|name| {
             Some((
@@ -41,18 +42,18 @@ impl State {
         })
     }
 
-    /// Where the job counts, of the two numbers of [`State::limited_slots`].
+    /// The job's index in the arrays that [`State::limited_slots`] returns.
     pub(crate) fn side(&self, job: &Job) -> usize {
         self.run(job.run).map_or(0, |run| side(run.definition.trust()))
     }
 
-    /// How many more jobs of such runs may wait.
+    /// How many more jobs of this trust level the project may queue.
     pub fn room_in_queue(&self, project: &ProjectName, trust: Trust) -> u32 {
         self.limits(project).queued_max().saturating_sub(self.load(project).queued[side(trust)])
     }
 
-    /// Whether another run of this trust may begin. Runs that go on are not asked again: they would be
-    /// left half planned.
+    /// Checks that the project's queue limit allows a new run of this trust level. Runs in progress
+    /// are not checked again, because a rejection would leave them half planned.
     ///
     /// # Errors
     ///
@@ -73,9 +74,11 @@ impl State {
         Err(Rejection::ProjectFull { what, has, max, remedy })
     }
 
-    /// Whether one more request of the project can be remembered. It holds three times what is left at
-    /// most: more than one of its clients may, so that none of them shuts out the others.
-    /// `shrinks`: the table gets smaller by this proposal.
+    /// Checks that the project may have one more remembered request ID. `shrinks` is true if this
+    /// proposal makes the table smaller.
+    ///
+    /// A project may use up to three times the table's remaining capacity. That is more than a
+    /// single client may use, so one client cannot lock out the project's other clients.
     pub(crate) fn check_requests_of(
         &self,
         now: Timestamp,
@@ -84,7 +87,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let (has, set) = (self.load(project).requests, self.limits(project).requests);
         let share = 3 * REQUEST_IDS_MAX.saturating_sub(self.requests.len()) as u32;
-        // Those that are over may wait for their turn to be forgotten.
+        // Expired request IDs that have not been removed yet do not count.
         let over = || {
             let oldest = self.index.requests_by_age.iter();
             let over = oldest.take_while(|(at, _)| now.since_ms(*at) >= REQUEST_ID_TTL_MS);
@@ -99,9 +102,12 @@ impl State {
         Err(Rejection::ProjectFull { what: "requests", has, max, remedy })
     }
 
-    /// Ended runs that are not kept, `max` at most: those of removed projects and beyond a project's
-    /// limit; else, while there are more than `keep` or than there is room for, the oldest of the project
-    /// that has most, so that a busy one takes nobody's history away.
+    /// Selects up to `max` finished runs to delete.
+    ///
+    /// Runs of removed projects and runs beyond a project's limit come first. If there are none,
+    /// runs are selected while more than `keep` remain or the row limit is exceeded. Each is the
+    /// oldest run of the project that has the most, so a busy project does not evict the history of
+    /// other projects.
     ///
     /// A run that ended after `ended_by` is exempt from the limits on the number of runs.
     pub(crate) fn runs_not_kept(&self, keep: usize, max: usize, ended_by: Timestamp) -> Vec<RunId> {
@@ -120,7 +126,7 @@ impl State {
         let (mut surplus, mut rows) =
             (self.index.finished.len().saturating_sub(keep), self.rows_len());
         if !runs.is_empty() || (surplus == 0 && rows <= ROWS_KEPT_MAX) {
-            // The surplus is counted anew when these are gone.
+            // A later call recomputes the farm-wide surplus after these runs have been deleted.
             return runs;
         }
         let by_rows = rows > ROWS_KEPT_MAX;
@@ -146,7 +152,7 @@ impl State {
         runs
     }
 
-    /// Oldest end first.
+    /// The project's finished runs, sorted by finish time.
     fn finished_of(&self, project: &ProjectName) -> impl Iterator<Item = (Timestamp, RunId)> {
         let first = (project.clone(), Timestamp::default(), RunId::default());
         let from = self.index.finished_of.range(first..);

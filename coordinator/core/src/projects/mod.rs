@@ -1,8 +1,9 @@
-//! Projects: made, changed, removed; who may do what in them (`grants`), their secrets and variables
-//! (`values`), and how much of the farm each may have (`load`).
+//! Creates, changes and removes projects. Submodules handle permissions (`grants`), secrets and
+//! variables (`secrets`), and limits (`quotas`).
 //!
 //! Projects exist from feature level 3. Below that level, a project is only a name on a run, and
-//! every client may run everything. An upgraded farm keeps that permission until an admin removes it.
+//! every client may run everything. An upgraded farm keeps that permission until an admin removes
+//! it.
 
 mod grants;
 mod load;
@@ -21,11 +22,11 @@ use crate::proposal::NewRun;
 use crate::state::{State, Turn};
 use crate::tenancy::{Limits, Project, ProjectChange, ProjectKey};
 
-/// What a new project trusts: a repository's default branch is one of them, mostly.
+/// The trusted refs of a new project. A repository's default branch is usually one of them.
 const TRUSTED_REFS_DEFAULT: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
 
 impl Project {
-    /// Whether nobody has said which refs it trusts.
+    /// Whether the project's trusted refs are still the default ones.
     pub fn trusts_as_at_first(&self) -> bool {
         self.trusted_refs == TRUSTED_REFS_DEFAULT
     }
@@ -37,12 +38,13 @@ impl State {
         self.projects.get(name).map(Arc::as_ref).filter(|project| !project.removed)
     }
 
-    /// By name, those that are being removed with them.
+    /// All projects, sorted by name, including projects that are being removed.
     pub fn projects(&self) -> impl Iterator<Item = &Project> {
         self.projects.iter().map(|(_, project)| project.as_ref())
     }
 
-    /// Whether the run writes to the trusted scope what it executes without network and secrets.
+    /// Whether this regular run writes the results of its hermetic steps (no network, no secrets)
+    /// to the trusted cache scope.
     pub fn shares_hermetic(&self, run: &NewRun) -> bool {
         let is_own = run.tenancy.as_ref().is_some_and(|tenancy| tenancy.trust == Trust::Own);
         is_own && self.project(&run.request.project).is_some_and(|project| !project.own_apart)
@@ -74,7 +76,7 @@ impl State {
         }
     }
 
-    /// Makes the project where there is none.
+    /// Creates the project if it does not exist.
     pub(crate) fn open_project(&mut self, turn: &Turn, name: ProjectName) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
         match self.projects.get(&name) {
@@ -140,8 +142,10 @@ impl State {
         Ok(())
     }
 
-    /// Rights, secrets and variables go at once, runs are cancelled. The name is free when the last
-    /// of them is retired: nobody inherits runs with it.
+    /// Removes the project's grants, secrets and variables immediately, and cancels its runs.
+    ///
+    /// The name becomes free only after the last run has been deleted, so that a new project cannot
+    /// inherit runs.
     pub(crate) fn remove_project(
         &mut self,
         turn: &mut Turn,
@@ -166,7 +170,7 @@ impl State {
         let runs: Vec<RunId> = its.map(|run| run.id).collect();
         for run in runs {
             self.cancel_by_itself(turn, run, &self.notes().project_removed());
-            // Also what a cancel leaves alone, or would still plan.
+            // Also stop the jobs that survive a cancellation, and prevent further planning.
             if self.is_at(LEVEL_SIXTH) {
                 self.edit_run(turn, run, |it| (it.complete, it.revision) = (true, it.revision + 1));
             }
@@ -194,18 +198,19 @@ impl State {
         }
     }
 
-    /// A run of the project is gone.
+    /// Deletes the row of a removed project if its last run is gone.
     pub(crate) fn forget_if_removed(&mut self, name: &ProjectName) {
         if self.is_removed(name) && self.load(name).runs == 0 {
             self.forget_project(name);
         }
     }
 
-    /// Whether the run may begin in its project.
+    /// Checks that the run may be admitted to its project.
     pub(crate) fn check_tenancy(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
         let name = &run.request.project;
         let Some(tenancy) = &run.tenancy else {
-            // Proposed before the level was raised, and applied after.
+            // A run without a tenancy was proposed before feature level 3, but may be applied after
+            // the level was raised.
             let is_late = self.is_at(LEVEL_THIRD);
             return if is_late { self.open_project(turn, name.clone()) } else { Ok(()) };
         };
@@ -226,7 +231,7 @@ impl State {
         self.project(&key.name).filter(|it| it.id == key.id).ok_or(Rejection::ProjectUnknown)
     }
 
-    /// The project, of which somebody sets something.
+    /// Marks the project as configured, which protects it from eviction, and returns its row.
     pub(crate) fn configure(&mut self, key: &ProjectKey) -> Result<Project, Rejection> {
         let row = Project { configured: true, ..self.known(key)?.clone() };
         self.set_project(&key.name, Some(row.clone()));
@@ -240,7 +245,7 @@ impl State {
         self.set_project(&name, Some(Project { own_apart, ..row }));
     }
 
-    /// What it cost stays, under its number.
+    /// Deletes a project's row. Its slot usage is kept under the project's ID.
     fn forget_project(&mut self, name: &ProjectName) {
         if let Some(id) = self.projects.get(name).map(|project| project.id) {
             self.rename_usage(name.as_str(), ProjectName::scope(id, None).as_str());

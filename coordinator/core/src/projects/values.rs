@@ -16,7 +16,7 @@ use crate::state::{State, Turn};
 use crate::tenancy::{NewValue, ProjectKey, Tenancy, Value, ValueKind};
 
 impl State {
-    /// The project's own, by name.
+    /// The project-level secrets or variables, sorted by name.
     pub fn values(
         &self,
         project: ProjectId,
@@ -25,7 +25,8 @@ impl State {
         self.values_of(project, "", kind)
     }
 
-    /// Those of an environment, or with none the project's own, by name. In the table they are `ENVIRONMENT/NAME`.
+    /// The secrets or variables of an environment, sorted by name. An empty `environment` selects
+    /// the project-level values. The table stores an environment's values as `ENVIRONMENT/NAME`.
     pub fn values_of<'a>(
         &'a self,
         project: ProjectId,
@@ -39,7 +40,8 @@ impl State {
         })
     }
 
-    /// Those of its environments too, under their names in the table.
+    /// All of the project's secrets or variables, including those of environments, with their full
+    /// names as stored in the table.
     pub fn all_values(
         &self,
         project: ProjectId,
@@ -50,8 +52,9 @@ impl State {
             .map(|((.., name), value)| (name.as_str(), value.as_ref()))
     }
 
-    /// The sealed secrets of the environment that the job has begun to deploy to, with their names and the names
-    /// that they were sealed under.
+    /// The encrypted secrets of the environment that the job has started deploying to. Each item
+    /// holds the project, the secret's name, the full name that it was encrypted under, and the
+    /// ciphertext.
     pub fn secrets_of_deploy(&self, job: JobId) -> Vec<(ProjectId, &str, String, &[u8])> {
         let Some((project, request)) =
             self.request_of(job).filter(|it| it.1.stage == RequestStage::Begun)
@@ -73,8 +76,8 @@ impl State {
         .collect()
     }
 
-    /// The sealed secrets of its project that a run may have, with their names. One from before the
-    /// farm had projects has none: anybody may have submitted it.
+    /// The names and ciphertexts of the project secrets that the run may receive. A run that
+    /// predates projects receives none, because any client could have submitted it.
     pub fn secrets_of<'a>(
         &'a self,
         run: &'a Run,
@@ -88,7 +91,7 @@ impl State {
         })
     }
 
-    /// `value`: none removes it.
+    /// Sets a secret or variable, or removes it if `value` is `None`.
     pub(crate) fn set_value(
         &mut self,
         turn: &Turn,

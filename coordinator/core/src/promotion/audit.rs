@@ -1,5 +1,8 @@
-//! The audit trail. The step that changes something writes its record; the leader moves records into signed
-//! segments, each of which names the one before, and the state keeps the name of the last.
+//! The audit trail.
+//!
+//! The proposal that makes a change also writes the audit record. The leader then moves records
+//! into signed segments. Each segment refers to the previous segment, and the state keeps the name
+//! of the latest segment.
 
 use std::sync::Arc;
 
@@ -15,17 +18,18 @@ use crate::state::{State, Turn};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Records that are in no segment, beyond which nothing new is asked for or released. What takes something away,
-/// and what is under way, goes on.
+/// Maximum number of records that are not in a segment yet. Beyond this limit, new requests and
+/// releases are rejected. Revocations and deployments in progress continue.
 const UNSEALED_MAX: usize = 50_000;
 
-/// Longest field of a record, bytes: a policy is one.
+/// Maximum length of a record's field, in bytes. The limit is large because a field can hold a
+/// whole policy.
 const FIELD_BYTES_MAX: usize = 8 << 10;
 
-/// Persons and hours whose refusals are being counted.
+/// Maximum number of refusal counters. There is one counter per user and hour.
 const REFUSED_MAX: usize = 1_000;
 
-/// Under which word webhooks ask for a record, if they can.
+/// The webhook topic for an audit action, or `None` if webhooks cannot subscribe to the action.
 pub fn topic_of(what: &str) -> Option<&'static str> {
     match what {
         "request.asks" | "change.asks" => Some("approval"),
@@ -45,24 +49,25 @@ pub fn topic_of(what: &str) -> Option<&'static str> {
 }
 
 impl State {
-    /// Those that are in no segment yet, with their numbers, oldest first.
+    /// The audit records that are not in a segment yet, with their numbers, oldest first.
     pub fn records(&self) -> impl DoubleEndedIterator<Item = (u64, &Record)> {
         self.records.iter().map(|(number, row)| (*number, row.as_ref()))
     }
 
-    /// The counts that have not become records yet: the beginning of the hour, and whose they are.
+    /// The refusal counters that have not become audit records yet, each with the start of its hour
+    /// and its user.
     pub fn refusals(&self) -> impl Iterator<Item = (Timestamp, &str, &Refusals)> {
         self.refusals
             .iter()
             .map(|((hour, who), row)| (Timestamp::from_ms(*hour), who.as_str(), row.as_ref()))
     }
 
-    /// Whether an hour with refusals is over.
+    /// Whether the hour of any refusal counter has ended.
     pub(super) fn has_refusals_to_count(&self, now: Timestamp) -> bool {
         self.refusals().next().is_some_and(|it| now.since_ms(it.0) >= HOUR_MS)
     }
 
-    /// `head`: what happened, by whom, in which project. Empty fields are left out.
+    /// Appends an audit record for an action, its actor and its project. Empty fields are omitted.
     pub(crate) fn audit(
         &mut self,
         turn: &Turn,
@@ -88,7 +93,8 @@ impl State {
         }
     }
 
-    /// Of who may do what, and with which secrets. Before it is decided: a rejection takes the record back.
+    /// Writes the audit record for a proposal that affects permissions or secrets. Called before
+    /// the proposal is applied, so a rejection undoes the record too.
     pub(crate) fn audit_proposal(&mut self, turn: &Turn, proposal: &Proposal) {
         if !self.is_at(LEVEL_SIXTH) {
             return;
@@ -213,7 +219,7 @@ impl State {
         at_most("number of identities refused in one hour", self.refusals.len(), REFUSED_MAX)
     }
 
-    /// Those of hours that are over become records.
+    /// Converts the refusal counters of past hours into audit records.
     pub(super) fn count_refusals(&mut self, turn: &Turn) {
         let over = self.refusals().take_while(|it| turn.now.since_ms(it.0) >= HOUR_MS);
         for (hour, who, it) in

@@ -1,4 +1,5 @@
-//! Environments: made by who manages the project, and changed only as they themselves ask.
+//! Creates, changes and removes environments. A project manager proposes the change. If the
+//! environment has approvers, they must approve it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,27 +18,28 @@ use crate::limits::{at_most, one_more_kept};
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
 
-/// Of a project, and of all.
+/// Maximum number of environments per project, and across all projects.
 const ENVIRONMENTS_OF_ONE_MAX: usize = 200;
 const ENVIRONMENTS_MAX: usize = 20_000;
 
-/// Largest policy, encoded, bytes.
+/// Maximum encoded size of a policy, in bytes.
 const POLICY_BYTES_MAX: usize = 4 << 10;
 
 impl State {
-    /// By name.
+    /// The project's environments, sorted by name.
     pub fn environments(&self, project: ProjectId) -> impl Iterator<Item = (&str, &Environment)> {
         let from = self.environments.range((project, String::new())..);
         from.take_while(move |(key, _)| key.0 == project)
             .map(|(key, row)| (key.1.as_str(), row.as_ref()))
     }
 
-    /// `name`: in lower case.
+    /// Looks up an environment. `name` must be in lower case.
     pub fn environment(&self, project: ProjectId, name: &str) -> Option<&Environment> {
         self.environments.get(&(project, name.to_owned())).map(Arc::as_ref)
     }
 
-    /// The environments whose windows let a request pass at this time, whether there is one or not.
+    /// The environments that are recorded as free of deployment freezes at `now`, whether or not a
+    /// request is waiting.
     pub fn windows_open(
         &self,
         now: Timestamp,
@@ -85,7 +87,9 @@ impl State {
         Ok(())
     }
 
-    /// What was asked under the old rules ends. `who`: asked, and approved.
+    /// Sets or removes an environment's policy, and cancels the waiting requests that were opened
+    /// under the old policy. The audit record lists the requester `by` and the approvers
+    /// `approved`.
     pub(super) fn put_policy(
         &mut self,
         turn: &mut Turn,
@@ -128,7 +132,8 @@ impl State {
             (what, by, Some(project)),
             &[("environment", name), ("policy", &policy.to_string()), ("approved_by", approved)],
         );
-        // Where nobody approved before, nobody is got around.
+        // New approvers have a waiting period only if the old policy required approvals. Otherwise
+        // there is no approver to bypass.
         let guarded = before.as_ref().filter(|it| it.policy.approvals > 0);
         let from = |person: &String| match guarded? {
             old if old.policy.approvers.contains(person) => old.counts_from.get(person).copied(),
@@ -206,7 +211,7 @@ impl State {
 }
 
 impl Environment {
-    /// The change that waits for approval, unless it is too old.
+    /// The policy change that awaits approval, unless it has expired.
     pub fn open_change(&self, now: Timestamp) -> Option<&(crate::deploys::Ballot, Option<Policy>)> {
         self.change.as_ref().filter(|it| now.since_ms(it.0.opened) < REQUEST_MS)
     }

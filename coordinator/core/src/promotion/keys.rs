@@ -16,10 +16,11 @@ use crate::limits::{at_most, one_more};
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
 
-/// Most shared keys, including retired ones. A project has at most two keys for each.
+/// Maximum number of shared keys, including retired keys. A project has at most two keys per shared
+/// key.
 const KEYS_MAX: usize = 1_000;
 
-/// Largest key, with its public and its encrypted private half, in bytes.
+/// Maximum combined size of a public key and its encrypted private key, in bytes.
 const KEY_BYTES_MAX: usize = 1 << 10;
 
 impl State {

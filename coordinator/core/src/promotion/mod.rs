@@ -1,19 +1,29 @@
-//! Build once, promote many.
+//! Deployments: environments, approvals, releases and rollouts. A release is built once and can be
+//! promoted to many environments.
 //!
-//! | | |
+//! | Topic | Modules |
 //! | --- | --- |
-//! | who may say yes | `persons`, `votes` |
-//! | to what | `environments`; `requests` moves a job through its rules, which `rules` reads; `rivals` ends what is overtaken |
-//! | what goes live | `releases`, `rollouts` |
-//! | what is told of it | `audit` |
+//! | Who may approve | `persons`, `votes` |
+//! | What must be approved | `environments`, `requests`, `rules` |
+//! | The order of competing requests | `ordering` |
+//! | What goes live | `releases`, `rollouts` |
+//! | The record of what happened | `audit`, `signing_keys` |
 //!
-//! A job with an environment opens a request, and is not in the queue before that is *cleared*. Nothing of a request
-//! is believed from an earlier look: all is judged again in the step that grants the job's first lease.
+//! A job with an environment opens a deployment request, and enters the queue only when that
+//! request is *cleared*. All rules are evaluated again in the proposal that grants the job's first
+//! lease.
 //!
-//! *Late or doubled*: a vote names its request's number, which is never used again; a change names the revision
-//! that it was made on; a phase names its lease, and counts. *An old leader* says until when a window is open, not
-//! that it is. *A hostile manager* changes no rules without their approvers, and what is changed ends all that waits.
-//! *A hostile admin* makes new names, which count tomorrow, and everybody hears of them today.
+//! # Failure cases
+//!
+//! - Late or duplicate proposal: a vote includes its request's number, which is never reused. A
+//!   policy change includes the revision that it is based on. A rollout report includes its lease
+//!   and a sequence number.
+//! - Old leader: the leader records the time until which no freeze is in effect, so a stale
+//!   proposal cannot lift a later freeze.
+//! - Malicious project manager: changing an environment's rules requires its approvers' approval,
+//!   and cancels all waiting requests.
+//! - Malicious admin: a new alias cannot approve for a day, and its creation is reported
+//!   immediately.
 
 mod audit;
 mod environments;
@@ -42,11 +52,10 @@ use crate::table::{Row, Table};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Longest name of a person, an environment or a release, bytes.
+/// Maximum length of the name of a person, an environment or a release, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
 impl State {
-    /// The counters of promotion.
     pub fn ledger(&self) -> Ledger {
         self.ledger.get(&0).map(|it| Ledger::clone(it)).unwrap_or_default()
     }
@@ -105,8 +114,12 @@ impl State {
         }
     }
 
-    /// The farm is restored: what asked may have been rejected since, and what was rolled out may be history. So all
-    /// ask anew, also those that are yet to be planned, and a rollout that was under way is stuck. Numbers jump by `gap`: people have written down those that are lost.
+    /// Stops all deployments after a restore, because a request may have been rejected or a release
+    /// replaced since the backup.
+    ///
+    /// Every deployment must be requested again, including those that are not planned yet, and a
+    /// rollout in progress becomes stuck. Request and release numbers skip `gap`, because users may
+    /// still refer to numbers issued after the backup.
     pub(crate) fn doubt_deploys(&mut self, turn: &mut Turn, gap: u64) {
         if !self.is_at(LEVEL_SIXTH) {
             return;
@@ -131,7 +144,7 @@ impl State {
         }
     }
 
-    /// All that promotion has of a project that is removed.
+    /// Removes the environments, releases and signing keys of a removed project.
     pub(crate) fn forget_promotion(&mut self, turn: &mut Turn, project: ProjectId) {
         let names: Vec<String> = self.environments(project).map(|it| it.0.to_owned()).collect();
         for name in names {
@@ -141,7 +154,7 @@ impl State {
         self.forget_project_keys(project);
     }
 
-    /// The next of the numbers that `counter` names.
+    /// Increments the counter that `counter` selects, and returns its new value.
     fn count(&mut self, counter: fn(&mut Ledger) -> &mut u64) -> u64 {
         let mut ledger = self.ledger();
         *counter(&mut ledger) += 1;
@@ -163,7 +176,8 @@ fn refused<T>(why: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::Refused(why.into()))
 }
 
-/// `more`: the characters that it may have besides letters in lower case and digits.
+/// Validates a name. `more` lists the characters that are allowed in addition to lower-case letters
+/// and digits.
 fn check_name(notes: Notes, what: &str, name: &str, more: &str) -> Result<(), Rejection> {
     let allowed = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || more.contains(it);
     let begins_well = name.starts_with(|it: char| it.is_ascii_alphanumeric());
@@ -173,7 +187,7 @@ fn check_name(notes: Notes, what: &str, name: &str, more: &str) -> Result<(), Re
     }
 }
 
-/// `` `a`, `b` ``.
+/// Formats names as a comma-separated list, each in backticks.
 fn listed<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
     Vec::from_iter(names.into_iter().map(|it| format!("`{it}`"))).join(", ")
 }

@@ -16,30 +16,32 @@ use crate::effect::Rejection;
 use crate::limits::{at_most, one_more_kept};
 use crate::state::{State, Turn};
 
-/// Persons, and the aliases of one, the former ones with them.
+/// Maximum number of persons, and of aliases per person, including former aliases.
 const PERSONS_MAX: usize = 2_000;
 const ALIASES_MAX: usize = 64;
 
-/// For so long a former alias is remembered, milliseconds: as long as a release that was made under it.
+/// How long a former alias is remembered, in milliseconds. This matches the retention of a release
+/// that was created under the alias.
 const FORMER_MS: u64 = 90 * DAY_MS;
 
-/// The alias of a certificate.
+/// The `cert:` alias of a principal.
 pub fn alias_of(by: &Principal) -> String {
     format!("cert:{by}")
 }
 
 impl State {
-    /// By name.
+    /// All persons, sorted by name.
     pub fn persons(&self) -> impl Iterator<Item = (&str, &Person)> {
         self.persons.iter().map(|(name, row)| (name.as_str(), row.as_ref()))
     }
 
-    /// Whose this certificate is.
+    /// The name of the person that the principal's certificate belongs to.
     pub fn person_of(&self, by: &Principal) -> Option<&str> {
         self.holder_of(&alias_of(by))
     }
 
-    /// What workflows call the holder of this certificate: by their person's login at a forge, as events do, else by its name.
+    /// The actor name that workflows see for a principal. This is the person's forge login, as in
+    /// events, or else the certificate's name.
     pub fn actor_of<'a>(&'a self, by: &'a Principal) -> &'a str {
         let person = self.person_of(by).and_then(|name| self.persons.get(&name.to_owned()));
         let login =
@@ -51,7 +53,7 @@ impl State {
         self.persons().find(|it| it.1.aliases.contains_key(alias)).map(|it| it.0)
     }
 
-    /// Those who have, or had, one of these aliases.
+    /// The names of the persons that have, or once had, any of these aliases.
     pub(super) fn persons_behind<'a>(
         &'a self,
         aliases: &'a BTreeSet<String>,
@@ -59,7 +61,7 @@ impl State {
         self.persons().filter(|it| it.1.is_among(aliases)).map(|it| it.0.to_owned())
     }
 
-    /// From when what is new now counts.
+    /// The time from which an alias or approver that is added at `now` may approve.
     pub(super) fn counts_from(&self, now: Timestamp) -> Timestamp {
         if now < self.ledger().first_day { now } else { now.plus_ms(DAY_MS) }
     }
@@ -120,7 +122,8 @@ impl State {
         Ok(())
     }
 
-    /// Another key has this name now, or may get it: for votes that is a new alias.
+    /// Records that a different key has, or may get, this name. For approvals the name counts as a
+    /// new alias, so its votes are removed and its waiting period restarts.
     pub(crate) fn note_new_key(&mut self, turn: &Turn, role: Role, name: &str) {
         let alias = if role == Role::Client {
             format!("cert:{name}")
@@ -140,7 +143,8 @@ impl State {
         );
     }
 
-    /// Whoever had the old key may have cast them.
+    /// Removes the alias's votes from open requests, because the holder of the old key may have
+    /// cast them.
     fn forget_votes(&mut self, alias: &str) {
         let without = |ballot: &Ballot| {
             let mut rest = ballot.clone();
@@ -169,7 +173,7 @@ impl State {
         }
     }
 
-    /// One who has had no name for long.
+    /// Removes one person, if there is any, that has had no alias for `FORMER_MS`.
     fn forget_a_person(&mut self, now: Timestamp) {
         let is_gone = |it: &Person| {
             it.aliases.is_empty() && it.former.values().all(|at| now.since_ms(*at) >= FORMER_MS)

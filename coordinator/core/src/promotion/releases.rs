@@ -1,4 +1,4 @@
-//! Releases: recorded by a job, found by name or digest, kept after their run.
+//! Records releases, finds them by name or digest, and retains them after their runs are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,31 +13,34 @@ use crate::limits::{at_most, one_more};
 use crate::proposal::Lease;
 use crate::state::{State, Turn};
 
-/// So many of a project's stay whatever their age, and the others for so long, milliseconds.
+/// A project's newest `NEWEST_KEPT` releases are kept regardless of age. Older releases are kept
+/// for `KEPT_MS` milliseconds.
 const NEWEST_KEPT: usize = if cfg!(test) { 2 } else { 200 };
 const KEPT_MS: u64 = 90 * DAY_MS;
 
-/// Of a project, beyond which younger ones go too; and of all.
+/// Maximum number of releases per project, and across all projects. At the per-project limit,
+/// releases are removed before `KEPT_MS` has passed.
 const RELEASES_OF_ONE_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 const RELEASES_MAX: usize = 200_000;
 
-/// Old ones that a new one takes away.
+/// Maximum number of expired releases that are removed when one release is added.
 const FORGOTTEN_MAX: usize = 8;
 
-/// Largest definition, encoded, and the keys of the jobs that passed, bytes.
+/// Size limits, in bytes, for a release's encoded definition and for its list of successful job
+/// keys.
 const RELEASE_BYTES_MAX: usize = 2 << 10;
 const PASSED_BYTES_MAX: usize = 1 << 10;
 
-/// Fewest digits by which a digest is named.
+/// Minimum number of hexadecimal digits in an abbreviated digest.
 const DIGITS_MIN: usize = 8;
 
 impl State {
-    /// With their numbers, oldest first.
+    /// The project's releases with their numbers, oldest first.
     pub fn releases(&self, project: ProjectId) -> impl DoubleEndedIterator<Item = (u64, &Release)> {
         numbered(&self.releases, project)
     }
 
-    /// Of all projects.
+    /// The releases of all projects.
     pub fn all_releases(&self) -> impl Iterator<Item = &Release> {
         self.releases.iter().map(|it| it.1.as_ref())
     }
@@ -46,13 +49,19 @@ impl State {
         self.releases.get(&(project, number)).map(Arc::as_ref)
     }
 
-    /// By `NAME`, which is one of `run`, or without a run that of the newest one; by `sha256:…` or its beginning; by both with
-    /// `@` between, where the name may be the image's; or by `release-N`. Of those with one digest: the run's own,
-    /// else the most trusted, else the newest.
+    /// Finds a release. `named` has one of these forms:
+    ///
+    /// - `NAME`: the release with that name in `run`, or in the newest run if `run` is `None`.
+    /// - `sha256:…`: a full or abbreviated digest.
+    /// - `NAME@sha256:…`: both, where the name may also be the image's name.
+    /// - `release-N`: a release number.
+    ///
+    /// Among releases with the same digest, prefers the release of `run`, then the most trusted,
+    /// then the newest.
     ///
     /// # Errors
     ///
-    /// There is none, or several.
+    /// Returns a message if no release matches, or if several different releases match.
     pub fn find_release(
         &self,
         project: ProjectId,
@@ -104,7 +113,7 @@ impl State {
         })
     }
 
-    /// Whether all legs of this key succeeded in the release's run.
+    /// Whether all jobs with this key succeeded in the release's run.
     pub fn has_passed(&self, release: &Release, key: &str) -> bool {
         let Some(run) = self.run(release.run).filter(|it| !it.has_ended()) else {
             return !release.replaced && release.passed.contains(key);
@@ -114,7 +123,7 @@ impl State {
         !release.replaced && ends.peek().is_some() && ends.all(|it| it == Some(Conclusion::Success))
     }
 
-    /// Whether one of them failed there, or was cancelled.
+    /// Whether any job with this key failed or was cancelled in the release's run.
     pub(super) fn has_failed(&self, release: &Release, key: &str) -> bool {
         let mut ends = self.legs_of(release.run, key).filter_map(|it| it.outcome());
         ends.any(|it| matches!(it.conclusion, Conclusion::Failure | Conclusion::Cancelled))
@@ -163,7 +172,8 @@ impl State {
             && let Some((number, same)) =
                 its.into_iter().find(|it| files(&it.1.definition) == files(&release))
         {
-            // A retry has made the same again, and somebody may wait for it by its number.
+            // A retry rebuilt an identical release. Keep its number, because a request may refer to
+            // it.
             self.releases.put(&(project, number), Release { replaced: false, job, ..same });
             return Ok(());
         }
@@ -196,7 +206,8 @@ impl State {
         Ok(())
     }
 
-    /// The run has ended: its releases remember how, first what environments ask about.
+    /// Stores in a finished run's releases which jobs succeeded. Job keys that an environment
+    /// requires are always stored, and other keys only up to a size limit.
     pub(crate) fn note_passed(&mut self, run: RunId) {
         let Some((project, its)) = self.releases_of(run).filter(|it| !it.1.is_empty()) else {
             return;
@@ -218,7 +229,8 @@ impl State {
         }
     }
 
-    /// A retry plans these jobs anew. What they released was made of what has failed, and what passes now says nothing of it.
+    /// Marks the releases of jobs that a retry plans again as replaced. Those releases were built
+    /// from the failed attempt, so new job results must not count for them.
     pub(crate) fn replace_releases_of(&mut self, run: RunId, jobs: &[JobId]) {
         let Some((project, its)) = self.releases_of(run) else { return };
         let jobs = BTreeSet::from_iter(jobs);
@@ -235,7 +247,9 @@ impl State {
         Some((project, its.collect()))
     }
 
-    /// What is or was live stays, and what is asked for. Where young ones have to go, branches' go first.
+    /// Removes old releases before a new one is added. Releases that are in a target's history, a
+    /// rollout or an open request are kept. If an unexpired release must be removed, the least
+    /// trusted is chosen.
     fn make_room_for_a_release(
         &mut self,
         turn: &Turn,

@@ -1,7 +1,7 @@
-//! The way of a job that deploys: asks, met, cleared, begun.
+//! Moves deployment requests through their stages: awaiting rules, rules met, cleared and started.
 //!
-//! Locks are taken in one order: the run's group, the job's group, the target, a slot. What is no longer met gives
-//! all of them back.
+//! Resources are always acquired in the same order: the run's concurrency group, the job's group,
+//! the target, and a slot. A request that no longer meets its rules releases all of them.
 
 use std::sync::Arc;
 
@@ -20,15 +20,16 @@ use crate::proposal::Outcome;
 use crate::rows::{Member, Run};
 use crate::state::{State, Step, Turn};
 
-/// Open requests of a project, and of all.
+/// Maximum number of open requests per project, and across all projects.
 const REQUESTS_OF_ONE_MAX: usize = 500;
 const REQUESTS_MAX: usize = 10_000;
 
-/// The priority of a return, and of a rollout that lost its agent: nothing has waited for so many minutes.
+/// The priority of a rollback, and of a rollout that lost its agent. A priority step equals one
+/// minute of waiting, so this outranks every other job.
 pub(super) const URGENT: i32 = 1_000_000;
 
 impl State {
-    /// With their numbers, oldest first.
+    /// The project's open deployment requests with their numbers, oldest first.
     pub fn deploy_requests(
         &self,
         project: ProjectId,
@@ -36,19 +37,20 @@ impl State {
         numbered(&self.deploy_requests, project)
     }
 
-    /// What the job deploys, if it has an environment.
+    /// The job's deployment row, if the job has an environment.
     pub fn deploy(&self, job: JobId) -> Option<&Deploy> {
         self.deploys.get(&job).map(Arc::as_ref)
     }
 
-    /// The request of a job that has not ended, and its project.
+    /// The project and the open deployment request of an unfinished job.
     pub fn request_of(&self, job: JobId) -> Option<(ProjectId, &DeployRequest)> {
         let number = self.deploy(job)?.request;
         let project = self.run_of(job)?.definition.tenancy.as_ref()?.project;
         Some((project, self.deploy_requests.get(&(project, number))?))
     }
 
-    /// What a vote names: the release's digest, else the commit.
+    /// The value that approvers vote on: the release's digest, or the commit if there is no
+    /// release.
     pub fn subject_of(&self, project: ProjectId, request: &DeployRequest) -> &str {
         let of_release =
             self.release(project, request.release).map(|it| it.definition.digest.as_str());
@@ -57,7 +59,7 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// The environments with windows at which something waits.
+    /// The environments that have both deployment freezes and a waiting request.
     pub fn windows_wanted(&self) -> impl Iterator<Item = (EnvironmentKey, &Environment)> {
         let open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Begun);
         let keys = std::collections::BTreeSet::from_iter(
@@ -71,7 +73,7 @@ impl State {
         })
     }
 
-    /// Whether a review at this time would change something.
+    /// Whether reviewing the requests at `now` would change the state.
     pub fn is_review_due(&self, now: Timestamp) -> bool {
         let is_stale = |project, it: &DeployRequest| match self.judge(now, project, it) {
             Ok(()) => it.stage == RequestStage::Asks,
@@ -82,7 +84,7 @@ impl State {
         self.has_refusals_to_count(now) || open.any(|(key, it)| is_stale(key.0, it))
     }
 
-    /// The request that has the target which this one wants.
+    /// The other request that holds this request's target, if any.
     pub fn holder_of_target(
         &self,
         project: ProjectId,
@@ -95,7 +97,8 @@ impl State {
         self.request_of(job).map(|it| it.1.stage)
     }
 
-    /// For a job that is queued, and waits. `again`: who retried its run.
+    /// Opens a deployment request for a waiting job, or ends the job if that is not possible.
+    /// `again` is the user who retried the run, if any.
     pub(crate) fn open_request(
         &mut self,
         turn: &mut Turn,
@@ -139,7 +142,7 @@ impl State {
         )
         .and_then(|()| one_more("open requests", self.deploy_requests.len(), REQUESTS_MAX))
         .and_then(|()| self.check_room_in_audit());
-        // A retry is not what was ordered then.
+        // A retry does not inherit the original promotion or rollback order.
         let order = deploy.order.clone().filter(|_| run.retries == 0);
         let is_return = order.as_ref().is_some_and(|it| it.is_return);
         room.or_else(|why| if is_return { Ok(()) } else { Err(self.notes().rejection(&why)) })?;
@@ -151,7 +154,8 @@ impl State {
             release.filter(|_| !is_return && deploy.order.as_ref().is_some_and(|it| it.is_return))
         {
             let NewRelease { name: of, digest, .. } = &*it.definition;
-            // As a promotion it would leave what it takes back as a way back.
+            // A retried rollback would run as a promotion, which would leave the bad release
+            // available as a rollback target.
             let is_done = |it: &Target| {
                 it.history.last().is_some_and(|it| it.digest == *digest) && it.stuck().is_none()
             };
@@ -206,7 +210,7 @@ impl State {
         Ok(())
     }
 
-    /// Moves each request of the project as far as it may go; returns first.
+    /// Advances each of the project's requests as far as possible, starting with rollbacks.
     pub(crate) fn review(&mut self, turn: &mut Turn, project: ProjectId) {
         let mut open = Vec::from_iter(
             self.deploy_requests(project).map(|(number, it)| (!it.is_return(), number)),
@@ -225,7 +229,8 @@ impl State {
         }
     }
 
-    /// The job is about to get a lease. Whether it may: else it has left the queue.
+    /// Checks the rules a final time before the job is leased, and marks its request as started.
+    /// Returns false if the rules are no longer met, in which case the job has left the queue.
     pub(crate) fn begin_deploy(&mut self, turn: &mut Turn, job: JobId) -> bool {
         let Some((project, request)) =
             self.request_of(job).filter(|it| it.1.stage < RequestStage::Begun)
@@ -248,7 +253,7 @@ impl State {
         true
     }
 
-    /// The job has ended.
+    /// Closes the deployment request of a job that has finished.
     pub(crate) fn end_deploy(&mut self, turn: &mut Turn, job: JobId) {
         let Some((project, request)) =
             self.request_of(job).map(|(project, it)| (project, it.clone()))
@@ -276,19 +281,21 @@ impl State {
         turn.review.insert(project);
     }
 
-    /// Whether the farm may try the job again by itself: what a deploy has done it cannot know, but of a rollout.
+    /// Whether the farm may retry the job automatically. A deployment may be retried only if it has
+    /// a rollout, because the farm cannot know what any other deployment has done.
     pub(crate) fn may_deploy_again(&self, job: JobId) -> bool {
         self.deploy(job).is_none_or(|it| it.definition.rolls_out || self.rollout_of(job).is_some())
     }
 
-    /// Whether all that is left of the run waits for people, and so holds nothing.
+    /// Whether all of the run's unfinished jobs are waiting for environment rules.
     pub(crate) fn only_asks(&self, run: &Run) -> bool {
         let asking =
             self.waiting_jobs(run.id).filter(|job| self.stage_of(*job) == Some(RequestStage::Asks));
         asking.count() == run.counts.unfinished() as usize
     }
 
-    /// Whether nothing of a run that is new can begin before people, or time, have spoken.
+    /// Whether every job of a new run must wait for an environment rule, such as an approval or a
+    /// timer, before it can start.
     pub(crate) fn begins_by_asking(&self, now: Timestamp, id: RunId) -> bool {
         let lacks = |job| {
             self.request_of(job).is_some_and(|(project, it)| {
@@ -303,13 +310,15 @@ impl State {
         })
     }
 
-    /// Whether it has begun, though it may wait for its group again.
+    /// Whether the run has a deployment job and has already started some job. Such a run may be
+    /// waiting for its concurrency group a second time.
     pub(crate) fn has_paused(&self, id: RunId) -> bool {
         self.job_ids(id).any(|job| self.deploy(job).is_some())
             && self.jobs_of(id).any(|it| it.attempts > 0)
     }
 
-    /// Of a run that is cancelled once more: what it would clean up with an approval.
+    /// Cancels the run's jobs that wait for environment rules. Used when a run is cancelled a
+    /// second time, to end cleanup jobs that need an approval.
     pub(crate) fn end_what_asks(&mut self, turn: &mut Turn, id: RunId) {
         for job in Vec::from_iter(
             self.waiting_jobs(id).filter(|job| self.stage_of(*job) == Some(RequestStage::Asks)),
@@ -319,7 +328,7 @@ impl State {
     }
 
     pub(super) fn put_request(&mut self, turn: &Turn, project: ProjectId, request: DeployRequest) {
-        // Who watches the run hears what it waits for now.
+        // Update the job and its run, so that watchers see the new reason for waiting.
         self.edit_job(turn, request.job, |job| job.waits = request.stage < RequestStage::Cleared);
         self.touch_run_of(turn, request.job);
         self.deploy_requests.put(&(project, request.ballot.number), request);
@@ -407,7 +416,8 @@ impl State {
                 && it.stage == RequestStage::Cleared
         };
         if let Some(holder) = self.holder_of_target(project, &request).filter(is_passed).cloned() {
-            // It may wait for an agent for as long as it likes.
+            // Let the rollback take the target, because its holder might wait for an agent
+            // indefinitely.
             self.put_request(turn, project, DeployRequest { stage: RequestStage::Met, ..holder });
         }
         let is_own =
@@ -421,7 +431,7 @@ impl State {
                 );
             }
             None if is_ready => {
-                // Its time in the queue begins now.
+                // The job's queue time starts when its request is cleared.
                 self.edit_job(turn, id, |job| job.queued = turn.now);
                 self.put_request(
                     turn,
@@ -436,7 +446,6 @@ impl State {
 }
 
 impl DeployRequest {
-    /// Whether it is a rollback.
     pub fn is_return(&self) -> bool {
         self.order.as_ref().is_some_and(|it| it.is_return)
     }

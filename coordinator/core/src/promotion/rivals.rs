@@ -1,20 +1,20 @@
 //! Orders deployment requests that compete for the same concurrency group or the same target (an
 //! environment together with a release name).
 //!
-//! An older release never goes live after a newer one unless a user explicitly asks for it.
+//! An older release never goes live after a newer one unless a user explicitly requests it.
 //!
 //! # Design
 //!
 //! - A job that waits for approval holds no concurrency group. On GitHub, concurrency groups keep
 //!   deployments in order. This module restores that order by cancelling a request once a newer
-//!   request has overtaken it. `ops/docs/environments.md` lists the exceptions.
+//!   request has overtaken it. The manual's page on environments lists the exceptions.
 //! - With `queue: max`, a request waits for earlier runs instead of overtaking them. It waits even
 //!   if an earlier run is held at a gate, such as another environment's approval, that the
 //!   request's own run does not have. A request never waits for a later run, so waits cannot form a
 //!   cycle.
 //! - These rules can cancel a single job while the rest of its run continues, which GitHub rarely
 //!   does. The planner runs the dependents of such a job only if they would also run in a cancelled
-//!   run (`coordinator/pipeline/src/plan/refusal.rs`).
+//!   run.
 //! - Making `cancelled()` true for those dependents would not work, because the older run's undo
 //!   job would then run after the newer run's deployment.
 //! - A promotion that is requested after a rollback does not overtake that rollback. Any push can
@@ -30,12 +30,13 @@ use crate::rows::{GroupKey, Job, Member, Run};
 use crate::state::{State, Turn};
 
 impl State {
-    /// Why a later release makes this request pointless. What somebody asked for by its digest only gives way to
-    /// what was asked for after it.
+    /// The reason to cancel the request if a newer release or a rollback has superseded it. A
+    /// request for another run's release is superseded only by a deployment that was requested
+    /// later.
     pub(super) fn overtaken(&self, project: ProjectId, request: &DeployRequest) -> Option<String> {
         let release = self.release(project, request.release).filter(|_| !request.is_return())?;
         let is_own = self.job(request.job).is_some_and(|it| it.run == release.run);
-        // By their runs: a slow build of an older commit is released later.
+        // Compare by run first, because a slow build of an older commit creates its release later.
         let is_later = |other: u64| {
             self.release(project, other).is_some_and(|it| {
                 (it.run, other) > (release.run, request.release)
@@ -44,11 +45,12 @@ impl State {
         };
         let target = self.target(project, &request.environment, &release.definition.name);
         let history = target.map_or(&[][..], |it| &it.history);
-        // Its run may have been on its way here while that was rolled back.
+        // The release may have been rolled back while the request's run was in progress.
         let begun = self.run_of(request.job);
-        // A job that had deployed it is repeated only for what it needs, and asks for nothing anew.
+        // A job that already deployed the release is repeated only because of its `needs`, so its
+        // retry is not a new request to deploy.
         let had_deployed = self.earlier_attempts(request.job).any(|it| it.1.has_succeeded());
-        // Built again, it may have another digest.
+        // Match by run too, because a rebuilt release may have a different digest.
         let is_of_run =
             |it: &Stay| self.release(project, it.release).is_some_and(|it| it.run == release.run);
         let was = history.iter().rposition(|it| {
@@ -62,7 +64,8 @@ impl State {
             return Some(self.notes().rolled_back_since_run_started(verb));
         }
         let live = history.last();
-        // Other jobs of its run may have come first.
+        // Also compare the times of the runs, because earlier jobs of the run may have delayed this
+        // request.
         let came_after = |it: &Stay| {
             it.since > request.ballot.opened
                 || it.request > request.ballot.number
@@ -80,8 +83,11 @@ impl State {
         Some(self.notes().superseded_by_newer_release(newer.ballot.number))
     }
 
-    /// The same for a job without a release, whose run has given its concurrency group back meanwhile: on GitHub no later one could
-    /// have passed it. Where all stay in line, or somebody has ordered it, each run may be for something else.
+    /// The reason to cancel a request without a release if a later run deployed while this run had
+    /// released its concurrency group. On GitHub, the later run could not have overtaken it.
+    ///
+    /// Does not apply with `queue: max` or to promotions and rollbacks, where each run may deploy
+    /// something different.
     pub(super) fn passed_by_run(&self, request: &DeployRequest) -> Option<String> {
         let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
         let goes_there = |job: &Job| {
@@ -97,7 +103,7 @@ impl State {
         let own = own.filter(|_| goes_there(job))?;
         let (key, _) = group(own.id)?;
         let later = self.runs_newest_first().take_while(|it| it.id > own.id);
-        // Who retries means to go over what was asked for until then.
+        // A retry deliberately overrides every run that was created or retried before it.
         let later = later.filter(|it| it.retried.or(Some(it.created)) > own.retried);
         let run = later.filter(|it| it.definition.file == own.definition.file).find(|run| {
             self.legs_of(run.id, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
@@ -106,8 +112,14 @@ impl State {
         Some(self.notes().later_run_deployed(run.id))
     }
 
-    /// Where all stay in line for a concurrency group, they go in its order: one that waits for people, or has come back behind, counts
-    /// though it holds nothing. Not one whose release may never be taken; for a rollback only other rollbacks; and none for a run with a lock, which cannot give way.
+    /// With `queue: max`, describes the earlier request that this request must wait for, if any.
+    ///
+    /// An earlier request counts even while it holds no group, because it awaits approval or has
+    /// rejoined the queue. There are three exceptions:
+    ///
+    /// - A request does not count if its release does not meet the environment's rules.
+    /// - A rollback waits only for other rollbacks.
+    /// - A run that holds a workflow lock never waits, because it cannot yield its group.
     pub(super) fn ahead_in_queue(
         &self,
         now: Timestamp,
@@ -124,7 +136,8 @@ impl State {
         let goes_back = |job| self.goes_back(Member::Job { job });
         let is_passed = |it: &DeployRequest| goes_back(job.id) && !goes_back(it.job);
         let (file, is_by_runs) = (&self.run(job.run)?.definition.file, self.is_at(LEVEL_TWELFTH));
-        // One that waits at another gate may yet come here. Asked once for all its legs.
+        // A run that waits for another environment may still deploy to this environment. The result
+        // is cached per run.
         let mut coming = BTreeMap::new();
         let mut may_come = |run: &Run| {
             let goes_here = |it: &Job| {
@@ -140,11 +153,13 @@ impl State {
         self.deploy_requests(project).find_map(|(number, it)| {
             let is_there = it.environment == request.environment;
             let matters = match is_by_runs {
-                // What is ordered has arrived.
+                // A promotion or rollback deploys only to its own environment, so it will not reach
+                // this one.
                 true => is_there || of_run.is_some() && it.order.is_none(),
                 false => is_there && number < request.ballot.number,
             };
-            // Each waits for earlier runs alone, or before that for earlier requests: so none in a circle.
+            // A request waits only for earlier runs (below level 12, for earlier requests), so
+            // waits cannot form a cycle.
             let run = matters.then(|| self.job(it.job))??.run;
             let run = (run < job.run || run > job.run && !is_by_runs).then(|| self.run(run))??;
             if !is_there && !may_come(run) {
@@ -166,7 +181,8 @@ impl State {
         })
     }
 
-    /// The job has been cancelled. Where legs take turns and fail fast, production does not follow a staging that did not take place.
+    /// Cancels the later jobs of a cancelled job's matrix if the matrix has `max-parallel` and
+    /// `fail-fast`. This keeps production from being deployed after a cancelled staging deployment.
     pub(super) fn end_later_legs(&mut self, turn: &mut Turn, id: JobId) {
         let Some(Job { run, definition, .. }) = self.job(id) else { return };
         let has_failed =
@@ -187,13 +203,13 @@ impl State {
         };
         let later =
             Vec::from_iter(self.legs_of(*run, &definition.key).filter(is_later).map(|it| it.id));
-        // From the last one, so that none finds more to end.
+        // Cancel in reverse order, so that the cancellations do not recurse.
         for leg in later.into_iter().rev() {
             self.cancel_job(turn, leg, &why);
         }
     }
 
-    /// What went live ends what asks for older releases.
+    /// After a release has gone live, cancels the waiting requests for older releases.
     pub(super) fn end_overtaken(
         &mut self,
         turn: &mut Turn,
@@ -210,7 +226,8 @@ impl State {
         }
     }
 
-    /// The rollback of this number ends what asked before it for one of the digests that it has `left`: that would undo it.
+    /// After the rollback with this request number, cancels earlier requests for any of the
+    /// rolled-back digests in `left`. Those requests would undo the rollback.
     pub(super) fn end_taken_back(
         &mut self,
         turn: &mut Turn,
@@ -231,7 +248,7 @@ impl State {
         }
     }
 
-    /// The other requests for its target. A job without a release has none, as on GitHub.
+    /// The other requests for the same target. A job without a release has no target, as on GitHub.
     pub(super) fn rivals<'a>(
         &'a self,
         project: ProjectId,
@@ -249,7 +266,9 @@ impl State {
         })
     }
 
-    /// The farm knows one thing that serves in an environment: a second leg would find its release live, with no way back.
+    /// Rejects a second job of one matrix that rolls out the same release to the same environment.
+    /// The farm tracks one live release per target, so the second job would find its release
+    /// already live and could not roll back.
     pub(super) fn check_one_leg(&self, id: JobId, deploy: &NewDeploy) -> Result<(), String> {
         let Some(job) = self.job(id).filter(|it| deploy.rolls_out && it.definition.leg > 0) else {
             return Ok(());
@@ -266,8 +285,11 @@ impl State {
         }
     }
 
-    /// It is met. On GitHub, older runs that still ask, or came back behind it, would have had its concurrency group first, or been cancelled:
-    /// here they held nothing, and must not come after it.
+    /// When a request meets its rules, cancels requests of older runs in the same concurrency group
+    /// that still await rules or have rejoined the queue behind it.
+    ///
+    /// On GitHub, those runs would have held the group first or been cancelled. Here they held no
+    /// group, and must not deploy after the newer run.
     pub(super) fn end_passed_in_line(
         &mut self,
         turn: &mut Turn,
@@ -286,7 +308,8 @@ impl State {
             return;
         };
         let is_started = |it: &DeployRequest| self.run_of(it.job).is_some_and(Run::is_started);
-        // It is ahead: its run has the group that this one's waits for, or keeps its place in line, and it only waits for its turn.
+        // Spare an older request that waits only for an earlier matrix job, if its run holds the
+        // group or is ahead in the group's queue.
         let is_ahead = |it: &DeployRequest| {
             let is_before = |run| is_started(it) || !is_started(request) && self.has_paused(run);
             groups[1].is_some()

@@ -30,17 +30,18 @@ use crate::rows::Job;
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
 
-/// So many that were live are remembered, and kept.
+/// Maximum number of history entries per target. The releases of these entries are retained.
 const HISTORY_MAX: usize = if cfg!(test) { 4 } else { 20 };
 
-/// Names of releases in one environment, beyond which the one that went live first is forgotten.
+/// Maximum number of targets per environment. Beyond this limit, the target that was deployed least
+/// recently is removed.
 const TARGETS_MAX: usize = 500;
 
-/// Largest word on a rollout, encoded, bytes.
+/// Maximum encoded size of a rollout's status, in bytes.
 const STANDING_BYTES_MAX: usize = 4 << 10;
 
 impl State {
-    /// Of an environment, by the names of their releases.
+    /// The environment's targets, sorted by release name.
     pub fn targets<'a>(
         &'a self,
         project: ProjectId,
@@ -55,12 +56,12 @@ impl State {
         self.targets.get(&(project, environment.to_owned(), name.to_owned())).map(Arc::as_ref)
     }
 
-    /// How many rollouts of all projects wait for a person.
+    /// The number of stuck rollouts across all projects.
     pub fn rollouts_stuck(&self) -> usize {
         self.targets.iter().filter(|it| it.1.stuck().is_some()).count()
     }
 
-    /// The one that the job's open request has begun.
+    /// The rollout that the job's open request has started, if any.
     pub fn rollout_of(&self, job: JobId) -> Option<&Rollout> {
         let (project, request) = self.request_of(job)?;
         let target = self.targets.get(&self.target_key(project, request)?)?;
@@ -123,7 +124,10 @@ impl State {
         Ok(())
     }
 
-    /// The job has ended. Without a rollout its success is believed, unless it says otherwise, or another job of its run rolls the release out.
+    /// Updates the target after a deployment job has finished.
+    ///
+    /// A successful job without a rollout makes its release live, unless the job has
+    /// `deployment: false` or another job of the run rolls out that release.
     pub(super) fn end_rollout(
         &mut self,
         turn: &mut Turn,
@@ -160,7 +164,8 @@ impl State {
         }
     }
 
-    /// The jobs of the request's run that take its release to its environment, with its own.
+    /// The jobs of the request's run that deploy the same release to the same environment,
+    /// including the request's own job.
     fn deploys_alike(
         &self,
         project: ProjectId,
@@ -169,7 +174,8 @@ impl State {
         let jobs = self.job(request.job).into_iter().flat_map(|it| self.jobs_of(it.run));
         let (release, numbered) =
             (self.release(project, request.release), format!("release-{}", request.release));
-        // No release is looked up: each leg of a matrix asks this of all.
+        // Compare names instead of looking up releases, because every job of a matrix runs this
+        // check against all the others.
         let is_its = move |named: &str| {
             release.is_some_and(|it| match named.find("sha256:") {
                 Some(at) => {
@@ -194,13 +200,14 @@ impl State {
         })
     }
 
-    /// A rollout is asked for. A job of its run that came before it, a migration say, has not made the release live after
-    /// all: the rollout would take no steps, and have no way back.
+    /// When a rollout is requested, removes the history entry that an earlier job of the same run
+    /// (such as a migration) added for the release. Otherwise the rollout would skip its steps and
+    /// have no rollback target.
     pub(super) fn take_live_back(&mut self, project: ProjectId, request: &DeployRequest) {
         let Some(key) = self.target_key(project, request) else { return };
         let mut target = self.targets.get(&key).map(|it| Target::clone(it)).unwrap_or_default();
         let plain = || self.deploys_alike(project, request).filter(|it| !it.1.definition.rolls_out);
-        // What was live before those jobs has been so for longer.
+        // Keep an entry that was already live before those jobs finished.
         let is_early = |stay: &mut Stay| {
             plain().any(|it| it.1.request == stay.request)
                 && plain().any(|it| it.0.finished == stay.since)
@@ -210,7 +217,8 @@ impl State {
         }
     }
 
-    /// A job without a rollout has failed. It holds nobody up, but the way back is to what is live, not past that.
+    /// Records that a deployment job without a rollout failed, possibly after a partial deployment.
+    /// This blocks no other request, but makes the live release the default rollback target.
     fn note_half_done(
         &mut self,
         turn: &Turn,
@@ -288,7 +296,9 @@ impl State {
         Ok(())
     }
 
-    /// From what is live; a rollback from what is stuck, if that is not where it goes.
+    /// Builds a rollout's initial state. The old release is the live release. If a rollout is
+    /// stuck, the old release is that rollout's release instead, unless the new rollout deploys
+    /// that same release.
     fn first_of_rollout(
         &self,
         turn: &Turn,
@@ -322,7 +332,8 @@ impl State {
         Rollout { job, new, said: (lease.epoch, 0), standing, at: turn.now, is_rollback }
     }
 
-    /// What may serve beside this digest where that rollout is stuck, with its handle. A rollback that is asked for again still leaves the same.
+    /// The digest and handle of the release that may be serving alongside `digest` because of a
+    /// stuck rollout. A repeated rollback still starts from the same release as the stuck rollback.
     fn beside(&self, stuck: &Rollout, digest: &str) -> (String, String) {
         match stuck.is_rollback && stuck.new.digest == digest && self.is_at(LEVEL_ELEVENTH) {
             true => (stuck.standing.old.clone(), stuck.standing.old_handle.clone()),
@@ -344,7 +355,8 @@ impl State {
             .replace(rollout)
             .is_none_or(|it| (it.standing.phase, it.standing.weight) != (phase, weight));
         if phase == Phase::Returned && stay.digest != old {
-            // Who cancels a promotion says nothing against the times when that release was live.
+            // Cancelling a promotion does not indicate a bad release, so leave the release's
+            // earlier history entries unmarked.
             if !self.job(request.job).and_then(Job::lease).is_some_and(|it| self.is_cancelling(it))
             {
                 target.mark_returned(&stay.digest);
@@ -376,7 +388,8 @@ impl State {
         }
     }
 
-    /// `from`: what served before, where the history may not have that.
+    /// Makes a release live and cancels the requests that it supersedes. `from` is the digest that
+    /// was serving before, which may be missing from the history.
     fn go_live(
         &mut self,
         turn: &mut Turn,
@@ -423,7 +436,7 @@ impl State {
             request: request.ballot.number,
             trusted: run.is_some_and(|it| it.definition.trust() == Trust::Trusted),
             asked: asked.map(|it| it.retried.unwrap_or(it.created)),
-            // Going back to it changes no schema.
+            // A rollback is never irreversible, because it changes no schema.
             one_way: !request.is_return()
                 && self.deploy(request.job).is_some_and(|it| it.definition.one_way),
             by_its_own: self
@@ -446,15 +459,17 @@ impl State {
 }
 
 impl Target {
-    /// Its rollout, if that waits for a person.
+    /// The target's rollout, if it is stuck.
     pub(super) fn stuck(&self) -> Option<&Rollout> {
         self.rollout.as_ref().filter(|it| it.standing.phase == Phase::Stuck)
     }
 
-    /// Where a rollback goes unless it is told: to what is live where a rollout is stuck or a job without one has failed, else to the one before.
+    /// The default rollback target. This is normally the release before the live release. It is the
+    /// live release itself if a rollout is stuck or a deployment without a rollout has failed.
     pub fn way_back(&self) -> Option<&Stay> {
         let live = self.history.last()?;
-        // Of such a job no agent has said anything.
+        // The default epoch marks a failed deployment without a rollout, for which no agent sent a
+        // report.
         let is_unsure =
             |it: &&Rollout| it.standing.phase == Phase::Stuck || it.said.0 == Epoch::default();
         let stuck = self.rollout.as_ref().filter(is_unsure);
@@ -462,9 +477,11 @@ impl Target {
         self.history.iter().rfind(|it| !it.returned && (it.digest != live.digest || stays))
     }
 
-    /// What is live already stays so: else to deploy it often would push the way back out.
+    /// Appends a history entry. Redeploying the live release updates its existing entry, so that
+    /// repeated deployments do not push the rollback target out of the history.
     fn push(&mut self, mut stay: Stay) {
-        // Its time as a trusted one begins now, and that of the one before ended then.
+        // A trusted deployment of a release that was live as untrusted gets a new entry, so that
+        // its time as a trusted deployment starts now.
         let is_same =
             |it: &mut Stay| it.digest == stay.digest && !it.returned && it.trusted >= stay.trusted;
         if let Some(last) = self.history.pop_if(is_same) {
@@ -478,7 +495,8 @@ impl Target {
         self.history.drain(..self.history.len().saturating_sub(HISTORY_MAX));
     }
 
-    /// That serves again which a rollout began from. It may have been adopted or stuck, or a release that was live before.
+    /// Records that the release from which a rollout started is serving again. That release may be
+    /// an adopted one, the release of a stuck rollout, or an earlier live release.
     fn return_to(&mut self, old: &str, since: Timestamp) {
         if !old.is_empty() && self.history.last().is_none_or(|it| it.digest != old) {
             let known = self.history.iter().rfind(|it| it.digest == old && !it.returned);
@@ -493,7 +511,8 @@ impl Target {
         }
     }
 
-    /// A rollback leaves all that it passes: else the next one would go forward. Their digests.
+    /// Marks all releases after `digest` in the history as rolled back, and returns their digests.
+    /// Otherwise the next rollback would move forward to one of them.
     fn leave_for(&mut self, digest: &str) -> Vec<String> {
         let passed = self.history.iter().rev().take_while(|it| it.digest != digest);
         let left = Vec::from_iter(passed.map(|it| it.digest.clone()));

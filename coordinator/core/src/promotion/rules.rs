@@ -25,19 +25,19 @@ use crate::rows::{Job, Run};
 use crate::state::State;
 use crate::tenancy::Tenancy;
 
-/// After so long a request ends, milliseconds.
+/// The time after which a deployment request expires, in milliseconds.
 pub(super) const REQUEST_MS: u64 = 7 * DAY_MS;
 
-/// Why a job may not deploy, in sentences for people.
+/// Why a job may not deploy, as messages for users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unmet {
-    /// Nothing can change that.
+    /// The request can never meet the rules.
     Never(String),
-    /// At least one.
+    /// The rules that are not met yet. The list is never empty.
     NotYet(Vec<String>),
 }
 
-/// `*` stands for anything, `/` too.
+/// Matches `text` against a pattern in which `*` matches any characters, including `/`.
 pub fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else {
@@ -51,7 +51,7 @@ pub fn matches(pattern: &str, text: &str) -> bool {
     rest.ends_with(last)
 }
 
-/// A request, with all that it names.
+/// A deployment request together with the rows that it refers to.
 struct Case<'a> {
     project: ProjectId,
     request: &'a DeployRequest,
@@ -62,11 +62,11 @@ struct Case<'a> {
 }
 
 impl State {
-    /// Whether all that its environment asks for is met at this time.
+    /// Checks whether the request meets all rules of its environment at `now`.
     ///
     /// # Errors
     ///
-    /// What is not.
+    /// Returns the rules that are not met.
     pub fn judge(
         &self,
         now: Timestamp,
@@ -100,7 +100,8 @@ impl State {
         if lacks.is_empty() { Ok(()) } else { Err(Unmet::NotYet(lacks)) }
     }
 
-    /// How many votes it takes: one more where nobody knows whose an author is.
+    /// The number of approvals that the request needs. If a commit author is not linked to a
+    /// person, one extra approval is needed, and that author's alias is returned too.
     pub fn votes_needed(&self, project: ProjectId, request: &DeployRequest) -> (u32, Option<&str>) {
         let Some(case) = self.case(project, request).filter(|it| it.row.policy.approvals > 0)
         else {
@@ -115,12 +116,12 @@ impl State {
         (case.row.policy.approvals + u32::from(unknown.is_some()), unknown)
     }
 
-    /// Whether somebody may send an environment back to this release. `place`: the project's name and number, and
-    /// the environment.
+    /// Checks whether the user in `order` may roll an environment back to this release. The tuple
+    /// holds the project's name, the project's ID and the environment's name.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// Returns the reason for the refusal.
     pub fn check_return(
         &self,
         now: Timestamp,
@@ -147,7 +148,9 @@ impl State {
         }
     }
 
-    /// Who may do what needs no request: an approver, or who manages the project; without rules, who may run.
+    /// Checks whether `by` may take an action that needs no approval, such as a rollback. Approvers
+    /// and project managers may. In an environment without rules, any client with the `run`
+    /// permission may.
     pub(super) fn check_steward(
         &self,
         now: Timestamp,
@@ -173,11 +176,12 @@ impl State {
             .map_err(|_| self.notes().permission_required(name, right))
     }
 
-    /// Whether a job may fetch this release: one that deploys gets none that its environment would not take.
+    /// Checks whether a job may download this release. A deployment job may download only releases
+    /// that its environment accepts.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// Returns the reason for the refusal.
     pub fn check_fetch(&self, job: JobId, release: &Release) -> Result<(), String> {
         let Some((project, request)) = self.request_of(job) else { return Ok(()) };
         let (environment, run) = (&request.environment, self.run_of(job));
@@ -189,11 +193,12 @@ impl State {
             .map_or(Ok(()), |it| it.policy.takes(self.notes(), environment, source))
     }
 
-    /// Whether the word counts yet on which the release was made. The way back does not ask.
+    /// Checks that the submitter of a verified release still has the `vouch` permission. Rollbacks
+    /// skip this check.
     ///
     /// # Errors
     ///
-    /// Why not.
+    /// Returns the reason for the refusal.
     pub fn check_voucher(&self, project: &ProjectName, release: &Release) -> Result<(), String> {
         let Release { by, definition, .. } = release;
         match release.tenancy.vouched && !self.still_vouches(by, project.as_str()) {
@@ -202,7 +207,7 @@ impl State {
         }
     }
 
-    /// Whether its release lacks nothing.
+    /// Whether the request's release meets all of the environment's rules for releases.
     pub(super) fn takes_release(
         &self,
         now: Timestamp,
@@ -212,7 +217,8 @@ impl State {
         self.case(project, request).is_some_and(|it| self.lacks_of_release(now, &it).is_empty())
     }
 
-    /// Whether it waits for nothing but its turn, behind a leg that is on its way.
+    /// Whether the request waits only for an earlier job of its matrix, and that job has met its
+    /// rules.
     pub(super) fn is_next_leg(
         &self,
         now: Timestamp,
@@ -245,7 +251,7 @@ impl State {
         })
     }
 
-    /// Of the job's run, and of the release's.
+    /// Checks the ref and trust level of both the job's run and the release's run.
     fn check_sources(
         &self,
         Case { request, deploy, run, row, release, .. }: &Case<'_>,
@@ -279,7 +285,8 @@ impl State {
         for (other, ms) in &row.policy.after {
             let history = self.target(*project, other, &it.name).map_or(&[][..], |it| &it.history);
             let ends = history.iter().skip(1).map(|it| it.since).chain([now]);
-            // What any branch may claim opens nothing that only trusted refs may enter.
+            // If the environment accepts only certain refs, count only trusted deployments. Any
+            // branch could claim to have deployed the release.
             let stays = history.iter().zip(ends).filter(|(stay, _)| {
                 stay.digest == it.digest && (stay.trusted || row.policy.refs.is_empty())
             });
@@ -318,7 +325,8 @@ impl State {
         lacks
     }
 
-    /// `max-parallel` keeps its order: a leg counts until it has ended, though it may hold nothing.
+    /// Describes the earlier matrix job that this request must wait for because of `max-parallel`.
+    /// An earlier job counts until it has finished, even while it holds no slot.
     fn lack_of_turn(&self, Case { project, request, .. }: &Case<'_>) -> Option<String> {
         let job = self.job(request.job).filter(|it| it.definition.max_parallel > 0)?;
         let is_before = |it: &&Job| {
@@ -377,7 +385,8 @@ impl State {
 }
 
 impl Policy {
-    /// `name`: of its environment.
+    /// Checks whether the policy accepts a run with this ref and trust level. `name` is the
+    /// environment's name.
     fn takes(
         &self,
         notes: Notes,
@@ -397,7 +406,8 @@ impl Policy {
         }
     }
 
-    /// Whether all who may run in the project get in, with a workflow of their own.
+    /// Whether any client with the `run` permission can deploy to the environment with an arbitrary
+    /// workflow.
     pub fn takes_anybody(&self) -> bool {
         self.refs.is_empty() && !self.wants_a_known_commit()
     }

@@ -1,4 +1,5 @@
-//! Votes: cast, withdrawn, and counted again each time that they matter.
+//! Casts and withdraws votes on deployment requests and policy changes. A vote's validity is
+//! checked again each time votes are counted.
 
 use std::collections::BTreeSet;
 
@@ -15,15 +16,16 @@ use crate::proposal::Word;
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
 
-/// Of one environment that nobody has signed off.
+/// Maximum number of emergency deployments per environment that await sign-off.
 const EMERGENCIES_MAX: usize = 100;
 
 impl State {
-    /// The person as whom this certificate may approve there now.
+    /// Returns the name of the person on whose behalf `by` may approve in this environment at
+    /// `now`.
     ///
     /// # Errors
     ///
-    /// Why it may not.
+    /// Returns the reason why `by` may not approve.
     pub fn approver(
         &self,
         now: Timestamp,
@@ -57,11 +59,11 @@ impl State {
         }
     }
 
-    /// The same, for one request.
+    /// Like `approver`, but also rejects a person who is involved in the ballot's request.
     ///
     /// # Errors
     ///
-    /// Why its vote does not count.
+    /// Returns the reason why the vote does not count.
     pub fn voter(
         &self,
         now: Timestamp,
@@ -80,7 +82,7 @@ impl State {
         }
     }
 
-    /// The persons whose votes count now.
+    /// The persons whose votes are valid at `now`.
     pub fn counted(
         &self,
         now: Timestamp,
@@ -158,7 +160,7 @@ impl State {
             ));
         }
         if request.stage == RequestStage::Begun {
-            // Who did not hear the answer says it again.
+            // Accept a duplicate vote, which a client sends if it missed the response.
             let is_known = match word {
                 Word::Approve => request.ballot.votes.values().any(|it| it == by),
                 Word::Emergency { .. } => request.emergency.is_some_and(|it| it.by == *by),
@@ -229,7 +231,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let Some((mut ballot, policy)) = row.change.take() else { return Ok(()) };
         let (key, place) = ((project.id, name), (project.name.as_str(), &row));
-        // Who asked may take it back.
+        // The user who requested a change may reject it without being an approver.
         let what = match word {
             Word::Reject { .. } if ballot.parties.contains(&alias_of(by)) => {
                 Some("request.rejected")
@@ -254,7 +256,8 @@ impl State {
         Ok(())
     }
 
-    /// What the audit trail calls it; none where it changes nothing.
+    /// Applies a vote to the ballot. Returns the action for the audit record, or `None` if the vote
+    /// changed nothing.
     fn cast(
         &self,
         now: Timestamp,
@@ -298,7 +301,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let parties =
             row.emergencies.remove(&number).map(|it| alias_of(&it.by)).into_iter().collect();
-        // The only approver has nobody else to ask.
+        // A sole approver may sign off their own emergency deployment.
         let parties = if row.policy.approvers.len() > 1 { parties } else { BTreeSet::new() };
         self.voter(
             turn.now,

@@ -1,4 +1,5 @@
-//! What proposals are made of.
+//! The data types that proposals carry, such as the definitions of runs, jobs, agents and join
+//! tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use steading_model::{
 use crate::deploys::NewDeploy;
 use crate::tenancy::Tenancy;
 
-/// Makes a client's mutation idempotent: (project, principal, id) has one effect.
-/// Another body under the same id is refused.
+/// Makes a client's request idempotent. Each combination of project, principal and ID takes effect
+/// once. Reusing an ID with a different body is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub project: ProjectName,
@@ -26,111 +27,121 @@ pub struct Request {
 
 record! { Request { project, principal, id, body } }
 
-/// A run as it is admitted.
+/// The definition of a run at admission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewRun {
     pub request: Request,
-    /// The workflow's name, for people.
+    /// The workflow's display name.
     pub name: String,
-    /// The pipeline's file name, for people.
+    /// The workflow's file name, for display.
     pub file: String,
-    /// Names the submission: pipeline, event, inputs, ref, sha, source, sealed
-    /// secrets. What the planner reads again for every plan.
+    /// The digest of the submission: workflow, event, inputs, ref, commit, source and encrypted
+    /// secrets. The planner reads the submission for every plan.
     pub submission: Digest,
     /// The dialect that the run was planned with.
     pub dialect: String,
-    /// Larger first.
+    /// Runs with a higher priority are scheduled first.
     pub priority: i32,
-    /// Held from the run's start to its end.
+    /// The concurrency group that the run holds from its start to its end.
     pub concurrency: Option<Concurrency>,
-    /// None where it was admitted before the third feature level: then its blobs lie where everybody's
-    /// did, its scope is its project's name, and it gets nothing of the project's.
+    /// `None` for a run that was admitted below feature level 3. Such a run uses the shared cache
+    /// namespace, has the project's name as its cache scope, and gets no project secrets or
+    /// variables.
     pub tenancy: Option<Tenancy>,
 }
 
 record! { NewRun { request, name, file, submission, dialect, priority, concurrency, tenancy } }
 
 impl NewRun {
-    /// Where its blobs are.
+    /// The cache namespace that holds the run's blobs.
     pub fn space(&self) -> Space {
         self.tenancy.as_ref().map_or(Space::UNDIVIDED, |tenancy| tenancy.project.into())
     }
 
-    /// The scope of the cache that is its own.
+    /// The cache scope that the run writes to.
     pub fn scope(&self) -> ProjectName {
         self.tenancy.as_ref().map_or_else(|| self.request.project.clone(), Tenancy::scope)
     }
 
-    /// Whether a bridge hired it: what it runs is a forge's, and gets nothing of the project's but caches.
+    /// Whether a bridge provisioned this run. Such a run executes a forge's job, and has access to
+    /// nothing in the project except caches.
     pub fn is_hired(&self) -> bool {
         self.request.principal == Principal::bridge()
     }
 
-    /// Its tenancy, if it may make and get releases: strangers' runs and hired ones may not.
+    /// The run's tenancy, if the run may create and download releases. Untrusted runs and ephemeral
+    /// runners may not.
     pub fn tenancy_for_releases(&self) -> Option<&Tenancy> {
         self.tenancy.as_ref().filter(|it| it.trust != Trust::Foreign && !self.is_hired())
     }
 
-    /// Whose code it executes.
+    /// The run's trust level.
     pub fn trust(&self) -> Trust {
         self.tenancy.as_ref().map_or(Trust::Own, |tenancy| tenancy.trust)
     }
 }
 
-/// What a run or a job has in common with others of its project: one of them goes on,
-/// one waits, and a newer one takes the place of the one that waits.
+/// The concurrency settings of a run or job. One member of a group runs at a time. By default one
+/// more member waits, and a newer member replaces the waiting member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Concurrency {
-    /// In lower case: groups whose names differ in case are one. At most
+    /// The group's name in lower case, because names are case-insensitive. At most
     /// [`steading_model::limits::GROUP_NAME_BYTES_MAX`].
     pub group: String,
-    /// Who goes on is cancelled.
+    /// Whether joining the group cancels the member that is running.
     pub cancel_in_progress: bool,
-    /// All who wait stay in line, instead of the newest alone.
+    /// Whether all waiting members stay queued (`queue: max`), instead of only the newest.
     pub queue_all: bool,
 }
 
 record! { Concurrency { group, cancel_in_progress, queue_all } }
 
-/// A job as the planner made it. All its needs have ended: it may start at once.
+/// A job as created by the planner. All jobs in its `needs` have already finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewJob {
-    /// The key under `jobs:`. The legs of one matrix share it.
+    /// The key under `jobs:`. All jobs of a matrix share it.
     pub key: String,
-    /// Position among the legs of the key, from 0.
+    /// The job's index within its matrix, from 0.
     pub leg: u32,
-    /// For people: `test (linux, 1.95)`.
+    /// The display name, such as `test (linux, 1.95)`.
     pub name: String,
-    /// Names the job's spec. Zero-sized digest for a job that never runs.
+    /// The digest of the job's specification. Its size is zero for a job that never runs.
     pub spec: Digest,
-    /// The agent must have all of these.
+    /// The labels that the agent must have.
     pub labels: Vec<String>,
     pub resources: Resources,
-    /// Other jobs need this one, so that its end leaves a plan due.
+    /// Whether other jobs list this job in `needs`. If so, the planner runs again when this job
+    /// finishes.
     pub needed: bool,
-    /// A failing leg cancels the other legs of the key.
+    /// Whether a failure of this job cancels the other jobs of its matrix.
     pub fail_fast: bool,
-    /// Most legs of the key that run at once; 0 is no bound.
+    /// Maximum number of the matrix's jobs that run at once, or 0 for no limit.
     pub max_parallel: u32,
-    /// A failure of this job does not fail the run.
+    /// If true, a failure of this job does not fail the run.
     pub continue_on_error: bool,
-    /// Decided by the planner: skipped, or impossible to start. Such a job never runs.
+    /// The outcome of a job that the planner skipped or found impossible to start. Such a job never
+    /// runs.
     pub decided: Option<Outcome>,
-    /// The run's where it is not said.
+    /// `None` means the run's priority.
     pub priority: Option<i32>,
-    /// No wish where it is not said.
+    /// The job's spot policy, or `None` for no preference.
     pub spot: Option<Spot>,
-    /// By when it should have ended, milliseconds from when it was queued; 0 is no deadline.
+    /// The time by which the job should have finished, in milliseconds after it was queued, or 0
+    /// for no deadline.
     pub deadline_ms: u64,
-    /// How often it is tried again after a failure of its own.
+    /// How many times the job is retried after a failure that is its own fault.
     pub user_retries: u32,
-    /// Held from when the job may start to its end, retries and all.
+    /// The concurrency group that the job holds from when it may start until it finishes, across
+    /// all attempts.
     pub concurrency: Option<Concurrency>,
-    /// It has an environment. Not before the sixth feature level: an earlier replica would let it run.
+    /// The deployment settings of a job with an environment. Not allowed below feature level 6,
+    /// because an older replica would run the job without checking any rules.
     pub deploy: Option<Arc<NewDeploy>>,
-    /// Its `if` holds in a cancelled run, too: only force ends it. Counts from the sixth feature level on.
+    /// Whether the job's `if` is also true in a cancelled run, so that only a forced cancellation
+    /// ends the job. Ignored below feature level 6.
     pub outlives_cancel: bool,
-    /// It is of the run of a rollback, which keeps its place in line. Likewise.
+    /// Whether the job belongs to a rollback run, which newer members of its concurrency group
+    /// cannot displace. Ignored below feature level 6.
     pub goes_back: bool,
     /// `None` if the job cannot have side effects, or was planned by release 0.2.0.
     pub credentials: Option<Arc<Credentials>>,
@@ -155,7 +166,7 @@ pub struct Credentials {
 record! { Credentials { always, secrets } }
 
 impl NewJob {
-    /// The only one of its run, which says nothing else.
+    /// Creates a job with default settings, for a run that has only this job.
     pub fn alone(key: &str, spec: Digest) -> Self {
         Self {
             key: key.to_owned(),
@@ -182,50 +193,50 @@ impl NewJob {
     }
 }
 
-/// How an attempt ended, as its agent says.
+/// The outcome of an attempt or a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub conclusion: Conclusion,
-    /// Why it did not succeed.
+    /// The cause, if the attempt did not succeed.
     pub class: Option<FailureClass>,
-    /// Names the `JobResult`; durable before this is proposed.
+    /// The digest of the `JobResult`. The blob must be durable before the outcome is proposed.
     pub result: Option<Digest>,
     pub counts: StepCounts,
-    /// One line for people, at most 200 bytes are kept.
+    /// A one-line message for users. At most 200 bytes are stored.
     pub message: String,
 }
 
 record! { Outcome { conclusion, class, result, counts, message } }
 
 impl Outcome {
-    /// As the farm decides it: without a result, and without steps.
+    /// Creates an outcome that the farm decided itself, which has no result and no step counts.
     pub fn decided(conclusion: Conclusion, class: Option<FailureClass>, why: &str) -> Self {
         let message = why.to_owned();
         Self { conclusion, class, result: None, counts: StepCounts::default(), message }
     }
 
-    /// The same for a failure.
+    /// Creates a failure that the farm decided itself.
     pub fn failure(class: FailureClass, why: &str) -> Self {
         Self::decided(Conclusion::Failure, Some(class), why)
     }
 }
 
-/// An agent as it registers.
+/// The properties that an agent registers with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewAgent {
     pub name: String,
     pub pool: String,
     pub provisioning: Provisioning,
     pub labels: Vec<String>,
-    /// Jobs that it runs at once.
+    /// The number of jobs that the agent can run at once.
     pub slots: u32,
     pub resources: Resources,
-    /// Where other agents read its store; empty where they cannot.
+    /// The address at which other agents can read this agent's blob store, or empty if they cannot.
     pub cache_endpoint: String,
-    /// What else it says of itself (version, zone, machine type).
+    /// Informational properties, such as the version, zone and machine type.
     pub properties: BTreeMap<String, String>,
-    /// Drawn by the agent for this registration, so that one that was sent twice and comes
-    /// late is not taken for another start. 0: not said.
+    /// A random ID that the agent generates for this registration, so that a late duplicate is not
+    /// mistaken for a restart. 0 if the agent sent none.
     pub start: u64,
 }
 
@@ -240,7 +251,7 @@ impl NewAgent {
     }
 }
 
-/// One decision of the dispatcher.
+/// The dispatcher's choice of an agent for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Assignment {
     pub job: JobId,
@@ -250,7 +261,7 @@ pub struct Assignment {
 
 record! { Assignment { job, agent, incarnation } }
 
-/// Names a lease: the work and the epoch under which it was granted.
+/// Identifies a lease by the job attempt and the epoch in which the lease was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease {
     pub work: Work,
@@ -264,25 +275,26 @@ record! { Lease { work, epoch } }
 pub enum Resolution {
     /// The result is in the action cache.
     Published,
-    /// The action ended with an exit code other than zero. Told to all who wait, stored for none.
+    /// The action exited with a non-zero code. The failure is sent to all waiters, but is not
+    /// cached.
     Failed { detail: Digest },
-    /// The claimant gives up without a result: the next who waits takes over.
+    /// The holder gave up without a result, so the next waiter gets the claim.
     Abandoned,
 }
 
 variants! { Resolution { 0 = Published, 1 = Failed { detail }, 2 = Abandoned } }
 
-/// A join token as it is made.
+/// The definition of a join token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewToken {
     pub id: String,
     /// SHA-256 of the secret.
     pub secret: [u8; 32],
-    /// What who redeems it becomes.
+    /// The role of a member that joins with this token.
     pub role: Role,
-    /// Where an agent must register; empty: anywhere.
+    /// The pool in which an agent must register, or empty for any pool.
     pub pool: String,
-    /// The name that it is bound to; empty: any that is free.
+    /// The name that the token is bound to, or empty to allow any free name.
     pub name: String,
     pub uses: u32,
     pub ttl_ms: u64,

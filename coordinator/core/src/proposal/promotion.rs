@@ -1,4 +1,4 @@
-//! What can happen to environments, releases and rollouts.
+//! The proposals that change environments, approvals, releases and rollouts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,13 +10,14 @@ use super::Lease;
 use crate::deploys::{EnvironmentKey, NewRelease, Policy, Standing};
 use crate::tenancy::ProjectKey;
 
-/// The proposals of promotion. They need feature level 6, unless stated otherwise.
+/// A proposal that concerns deployments. Requires feature level 6 unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Promotion {
-    /// Replaces the aliases of a person; one without any can do nothing.
+    /// Replaces a person's aliases. A person without aliases cannot approve anything.
     SetPerson { name: String, aliases: BTreeSet<String>, by: Principal },
-    /// Makes, changes or, without a `policy`, removes an environment; or asks for that, where it has approvers.
-    /// `revision` must be the environment's, 0 where there is none.
+    /// Creates or changes an environment, or removes it if `policy` is `None`. If the environment
+    /// has approvers, this requests their approval instead. `revision` must equal the environment's
+    /// revision, or 0 for a new environment.
     SetEnvironment {
         project: ProjectKey,
         name: String,
@@ -24,19 +25,21 @@ pub enum Promotion {
         policy: Option<Policy>,
         by: Principal,
     },
-    /// Somebody's word on a request. `subject`: the digest, or the commit, that they were shown.
+    /// A user's decision on a request. `subject` is the digest or commit that the user reviewed.
     Vote { project: ProjectKey, request: u64, subject: String, word: Word, by: Principal },
-    /// Time has passed, or something else that requests wait for. `open`: environments, each at this revision, of
-    /// which no window is closed until then; with the time 0, of which one is closed now.
+    /// Evaluates the waiting requests again, typically because time has passed.
+    ///
+    /// `open` lists environments, each with its expected revision and the time until which it has
+    /// no deployment freeze. A time of 0 means that a freeze is in effect now.
     Review { open: Vec<((EnvironmentKey, u64), Timestamp)> },
-    /// The job made a release. The same again changes nothing.
+    /// Records a release that the job created. Idempotent.
     RecordRelease { lease: Lease, release: Arc<NewRelease> },
-    /// Where the job's rollout stands. `count`: of the words under this lease; the first, 0, begins it or takes
-    /// it up, and one that is overtaken changes nothing.
+    /// Reports the progress of the job's rollout. `count` numbers the reports under this lease.
+    /// Report 0 starts or resumes the rollout, and an outdated report is ignored.
     RecordPhase { lease: Lease, count: u32, one_way: bool, standing: Standing },
-    /// A person has looked at the rollout of this request, which is stuck, and says which release serves.
+    /// An operator resolves the request's stuck rollout by stating which release is serving.
     SettleRollout { project: ProjectKey, request: u64, serves_new: bool, by: Principal },
-    /// The key after the one of this number.
+    /// Adds a shared signing key, which replaces the key with the number `after`.
     AddKey {
         after: u64,
         public: Vec<u8>,
@@ -53,9 +56,10 @@ pub enum Promotion {
         public: Vec<u8>,
         sealed: Vec<u8>,
     },
-    /// The records up to `last` are in this segment, which follows the one `before`.
+    /// Removes the audit records up to `last`, which are now stored in `segment`. `before` must be
+    /// the name of the previous segment.
     SealAudit { before: String, last: u64, segment: String },
-    /// Somebody was refused.
+    /// Counts a refused request for the audit trail.
     NoteRefusal { by: Principal, why: String },
 }
 
@@ -73,20 +77,20 @@ variants! { Promotion {
     11 = AddProjectKey { after, project, trusted, public, sealed },
 } }
 
-/// What somebody says of a request.
+/// A user's decision on a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Word {
     Approve,
     Withdraw,
-    /// Ends it.
+    /// Ends the request.
     Reject {
         reason: String,
     },
-    /// Of one who manages the project.
+    /// A project manager bypasses the approvals.
     Emergency {
         reason: String,
     },
-    /// Of another one, afterwards.
+    /// An approver signs off an emergency deployment afterwards.
     SignOff,
 }
 

@@ -1,4 +1,4 @@
-//! The lines about agents that come and go.
+//! Scenario commands that register, cordon, drain and remove agents.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub(super) fn proposal(
     }
 }
 
-/// What the agent is told about being empty.
+/// Renders the drain status that is sent to the agent.
 pub(super) fn render(stage: &Stage, agent: AgentId) -> String {
     let row = stage.state.agent(agent);
     let wanted = row.is_some_and(|row| row.drain.is_some() || row.removed);

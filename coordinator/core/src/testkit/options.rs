@@ -1,8 +1,8 @@
-//! How a line says more than its verb.
+//! Parses the arguments of a scenario line.
 
 use std::collections::BTreeMap;
 
-/// The words of a line: `key=value`, and plain ones.
+/// The arguments of a line, split into plain words and `key=value` pairs.
 #[derive(Debug)]
 pub(super) struct Options<'a> {
     pub(super) plain: Vec<&'a str>,

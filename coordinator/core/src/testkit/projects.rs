@@ -1,4 +1,4 @@
-//! The lines about projects.
+//! Scenario commands for projects, grants, secrets and restores.
 
 use steading_model::{ProjectId, Right, Trust};
 
@@ -63,12 +63,12 @@ pub(super) fn proposal(
     }
 }
 
-/// Of `admit … trust=own ref=topic`.
+/// Builds a run's tenancy from options such as `admit … trust=own ref=topic`.
 pub(super) fn tenancy(state: &State, options: &Options<'_>) -> Option<Tenancy> {
     let mut all = [Trust::Foreign, Trust::Own, Trust::Trusted].into_iter();
     let trust = all.find(|trust| trust.to_string() == options.text("trust", ""))?;
     let project = key(state, options.text("project", "p"), options).id;
-    // Without `by=` it is trusted as those of `stead run` are, on nobody's word.
+    // Without `by=`, a trusted run is not verified, like a run of `stead run`.
     let vouched = trust == Trust::Trusted && !options.text("by", "").is_empty();
     Some(Tenancy::new(project, trust, vouched, options.text("ref", "main")))
 }
@@ -96,7 +96,8 @@ pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {
     }
 }
 
-/// `number=N` names an earlier project of the name.
+/// The key of the named project. The option `number=N` selects an earlier project with the same
+/// name.
 pub(super) fn key(state: &State, project: &str, options: &Options<'_>) -> ProjectKey {
     let name = name(project);
     let number = state.projects.get(&name).map_or(0, |it| it.id.counter());

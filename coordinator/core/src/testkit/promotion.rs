@@ -1,4 +1,5 @@
-//! The lines about promotion. All are of project `p`; digests are `sha256:` and a word eight times.
+//! Scenario commands for environments, approvals, releases and rollouts. They all use the project
+//! `p`. A release digest is `sha256:` followed by a word repeated eight times.
 
 use std::sync::Arc;
 
@@ -94,8 +95,9 @@ pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Prop
     Some(change.into())
 }
 
-/// Of a job's flags `to=ENVIRONMENT`, `release=NAME` or `digest=WORD`, `rolls`, `one-way`, `beside`, `order=WHO` or `back=WHO`,
-/// `supersede`, `author=ALIAS`, `ref=BRANCH`.
+/// Builds a job's deployment settings from these flags: `to=ENVIRONMENT`, `release=NAME` or
+/// `digest=WORD`, `rolls`, `one-way`, `beside`, `order=WHO` or `back=WHO`, `supersede`,
+/// `author=ALIAS` and `ref=BRANCH`.
 pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
     let order = |key, is_return| {
         let by = name(options.named.get(key)?);
@@ -115,7 +117,8 @@ pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
     }))
 }
 
-/// `show live ENVIRONMENT`: what was live there, oldest first, and the last rollout. `show trail N`: the last records.
+/// `show live ENVIRONMENT` prints the deployment history, oldest first, and the latest rollout.
+/// `show trail N` prints the last N audit records.
 pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {
     if words[0] == "trail" {
         let mut last =

@@ -1,4 +1,4 @@
-//! The lines about groups, waits and retries.
+//! Scenario commands for concurrency groups, wait reasons and retries.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ pub(super) fn show(stage: &Stage, words: &[&str]) -> String {
             }
             None => "free".into(),
         },
-        // Why a run is being cancelled, or a job ended as it did.
+        // `why` prints a run's cancellation reason or a job's outcome message.
         "why" if words[1].starts_with("run-") => {
             let cancel = state.run(id(words[1])).and_then(|run| run.cancel.as_ref());
             cancel.map_or_else(String::new, |cancel| cancel.reason.clone())
@@ -55,7 +55,8 @@ pub(super) fn show(stage: &Stage, words: &[&str]) -> String {
             let outcome = state.job(id(words[1])).and_then(|job| job.outcome());
             outcome.map_or_else(String::new, |outcome| outcome.message.clone())
         }
-        // `wait job-1 AGENT… declined AGENT…`: those are connected, of whom some declined.
+        // `wait job-1 AGENT… declined AGENT…` lists the connected agents, and then those that
+        // declined an offer.
         "wait" => {
             let said = words[2..].iter().position(|word| *word == "declined");
             let (here, declined) = words[2..].split_at(said.unwrap_or(words.len() - 2));

@@ -1,6 +1,8 @@
-//! Proposals of every kind that no honest part of the farm would make: numbers at the end
-//! of their range, ids that never were, names of any length. None may panic, leave a trace
-//! where it is refused, or make a table grow beyond its bound. The stage checks the rest.
+//! Property tests with proposals that no correct component would send: extreme numbers, unknown IDs
+//! and names of any length.
+//!
+//! No proposal may panic or make a table exceed its limit, and a rejected proposal must change no
+//! row. `Stage` checks the remaining invariants.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -17,7 +19,7 @@ use crate::{
     Request, Resolution, State,
 };
 
-/// Kinds of proposals here.
+/// The number of choices from which a proposal's kind is drawn.
 const KINDS: u64 = 32;
 
 proptest! {
@@ -69,7 +71,7 @@ pub(super) fn check_bounds(state: &State) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Choices, one after the other; zeros when they are used up.
+/// A source of random choices that consumes these bytes, and yields zeros once they are used up.
 pub(super) struct Dice(pub(super) Vec<u8>);
 
 impl Dice {
@@ -141,7 +143,7 @@ impl Dice {
     }
 
     fn leases(&mut self, state: &State) -> Vec<Lease> {
-        // Doubled ones too.
+        // Include duplicate leases.
         let lease = self.lease(state);
         [vec![lease, lease, self.lease(state)], vec![lease; 600], vec![]][self.below(3) as usize]
             .clone()

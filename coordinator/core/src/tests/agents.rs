@@ -1,3 +1,5 @@
+//! Tests of agent registration, restarts and retirement.
+
 use crate::testkit::check;
 
 #[test]

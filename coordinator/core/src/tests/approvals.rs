@@ -1,8 +1,9 @@
-//! Who may say yes, and to what.
+//! Tests of who may approve a deployment, and of the other rules of environments.
 
 use crate::testkit::Stage;
 
-/// `ci` vouches for what it submits; `dev` writes the commits; `boss` manages; all may read.
+/// A farm in which `ci` submits verified runs, `dev` writes the commits, `boss` manages the
+/// project, and every client may read.
 pub(super) fn farm() -> Stage {
     let mut stage = Stage::default();
     stage.tell(

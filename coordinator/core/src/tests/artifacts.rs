@@ -1,3 +1,5 @@
+//! Tests of artifact ownership across attempts, retries and overwrites.
+
 use steading_model::RunId;
 
 use crate::Rejection;

@@ -1,3 +1,5 @@
+//! Tests of provisioning, retrying and cleaning up ephemeral runners.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -21,7 +23,8 @@ fn two_leaders_hire_once_and_none_more_than_the_bridge_may_have() {
 #[test]
 fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease_of_another_waits()
 {
-    // Spot, the farm's own executor, begun; and what comes of it.
+    // Each case lists the spot setting, the registration, whether the job has started, whether the
+    // lease survives a disconnect, and whether the job is retried.
     for (spot, registration, begun, waits, again) in [
         (false, &b""[..], false, false, true),
         (false, b"", true, true, false),
@@ -53,7 +56,8 @@ fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease
             }
             assert_eq!(
                 stage.state.job(job).unwrap().is_queued(),
-                // Who knows what has begun since the backup?
+                // After a restore, a non-repeatable job counts as started, because it may have
+                // started since the backup.
                 again && (spot || registration.is_empty() || end != "restore"),
                 "{spot} {registration:?} {begun} {end}"
             );
@@ -114,7 +118,8 @@ fn a_bridge_goes_with_its_project_but_not_before_its_forge_has_heard_of_all_its_
     assert_eq!(stage.state.bridges().count(), 0);
 }
 
-/// An agent, a run that those of the bridge are made after, and the bridge `b`, which may have three.
+/// A farm with one agent, a run that serves as the template for runners, and a bridge `b` that
+/// allows three runners.
 fn stage() -> Stage {
     let mut stage = Stage::default();
     stage.tell("0s agent A1\n0s admit R1 model");

@@ -1,3 +1,5 @@
+//! Tests of claims on cached steps: granting, waiting and handing over.
+
 use crate::testkit::check;
 
 #[test]

@@ -14,8 +14,11 @@ use super::properties::some_cases;
 use crate::testkit::Stage;
 use crate::{Job, RequestStage, Stay};
 
-/// What workflows are made of. The jobs of a line need all before them. `#` makes a key its own, `@` is what a run deploys,
-/// `%` the group of a job, and `&` that of a call.
+/// The building blocks of the generated workflows. The jobs on each line need all jobs on earlier
+/// lines.
+///
+/// `#` is replaced by a suffix that makes the key unique, `@` by the release to deploy, `%` by a
+/// job's concurrency group, and `&` by a called workflow's group.
 const PARTS: [&str; 8] = [
     "build#(needed)",
     "ship#(needed,to=production,@,%)",
@@ -27,28 +30,29 @@ const PARTS: [&str; 8] = [
     "call#:(needed,fast,&)\ncall#:check(needed)\ncall#:ship(needed,to=production,@,%)",
 ];
 
-/// No group, and the three kinds.
+/// The concurrency settings: no group, the default, `cancel-in-progress` and `queue: max`.
 const GROUPS: [&str; 4] = ["", "group=G", "group=G,cancels", "group=G,queues"];
 const QUEUES: usize = 3;
 
-/// Releases, oldest first. The first three have been live, in this order.
+/// The releases, oldest first. The first three have been live, in this order.
 const RELEASES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 const RUNS_MAX: usize = 1 + crate::limits::GROUP_PENDING_MAX;
-/// After so long the ids of requests are forgotten, of which the farm keeps few here. A retry comes then.
+/// The number of seconds after which request IDs have expired. The table of request IDs is small in
+/// tests, so this much time passes before each retry.
 const FORGOTTEN_S: u64 = 100_000;
-/// So that no approval is waited for in vain.
+/// Maximum number of retries per test case, so that no request expires while it waits for approval.
 const RETRIES_MAX: u32 = 4;
 const STEPS_TO_THE_END_MAX: usize = 300;
 
 #[derive(Clone, Debug)]
 struct Workflow {
-    /// Of most runs, and of the others.
+    /// The parts of two workflow files. Most runs use the first file.
     parts: [Vec<usize>; 2],
     group_of_run: usize,
     group_of_jobs: usize,
     group_of_calls: usize,
-    /// Whether staging, and production, want an approval.
+    /// Whether staging and production require an approval.
     guarded: [bool; 2],
     has_releases: bool,
 }
@@ -64,26 +68,27 @@ enum Wish {
 struct Submitted {
     id: RunId,
     wish: Wish,
-    /// It promotes what has been rolled back before.
+    /// Whether the run promotes a release that had already been rolled back when the run was
+    /// requested.
     knows_better: bool,
-    /// When it was submitted, or retried.
+    /// When the run was submitted or last retried.
     asked: u64,
-    /// Which of [`Workflow::parts`] it has.
+    /// The run's index into [`Workflow::parts`].
     file: usize,
-    /// The lines of its workflow, and how many of them are planned.
+    /// The lines of the run's workflow. `planned` counts the lines that have been planned.
     lines: Vec<String>,
     planned: usize,
-    /// Somebody has cancelled it, or a job of it has failed.
+    /// Whether the run was cancelled or one of its jobs failed.
     is_troubled: bool,
 }
 
-/// A job with an environment that has begun.
+/// A deployment job that has started.
 #[derive(Debug)]
 struct Begun {
     job: JobId,
-    /// Its place in [`Week::runs`].
+    /// The index of the job's run in [`Simulation::runs`].
     run: usize,
-    /// What its run had as that then.
+    /// The run's `requested_at` time when the job started.
     asked: u64,
     is_retry: bool,
     key: String,
@@ -94,7 +99,7 @@ struct Week {
     stage: Stage,
     workflow: Workflow,
     seconds: u64,
-    /// All lines so far, to be told as a story.
+    /// All scenario lines so far, which are printed on a failure.
     story: String,
     runs: Vec<Submitted>,
     approved: Vec<JobId>,
@@ -111,7 +116,7 @@ fn workflow() -> impl Strategy<Value = Workflow> {
     )
 }
 
-/// The same cases each time, unless `PROPTEST_CASES` asks for a search.
+/// Uses a fixed seed, unless `PROPTEST_CASES` is set to search for new failures.
 fn config() -> ProptestConfig {
     match std::env::var_os("PROPTEST_CASES") {
         Some(_) => some_cases(),
@@ -173,7 +178,7 @@ impl Week {
         self.seconds += FORGOTTEN_S;
     }
 
-    /// Whether something was done.
+    /// Performs one random action. Returns false if the action was not possible.
     fn step(&mut self, kind: u8, which: usize) -> bool {
         match kind % 36 {
             0..=6 => self.assign(which),
@@ -188,7 +193,7 @@ impl Week {
     }
 
     fn finish(&mut self) {
-        // The youngest first: who waits is then waited for.
+        // Act on the newest run first, which exposes any run that wrongly overtakes a waiting run.
         for _ in 0..STEPS_TO_THE_END_MAX {
             if ![0, 7, 13, 19].into_iter().any(|kind| self.step(kind, usize::MAX)) {
                 break;
@@ -209,7 +214,8 @@ impl Week {
             let may_be_lost = match run.wish {
                 Wish::Push => !jobs_stay || !keeps(group_of_run) && !is_last,
                 Wish::Promote(_) => true,
-                // What it goes back to was taken back, or one of its other jobs, which ask as any do, was passed.
+                // A rollback may be cancelled if its target was itself rolled back, or if one of
+                // its ordinary jobs was overtaken.
                 Wish::Rollback(_) => [
                     "was rolled back",
                     "in the same concurrency group",
@@ -240,13 +246,13 @@ impl Week {
             }
         };
         let Workflow { parts, group_of_jobs, group_of_calls, .. } = &self.workflow;
-        // Both files have the same key for the same part.
+        // Both workflow files use the same job key for the same part.
         let parts = &parts[file];
         let before = |at| parts[..at].iter().filter(|it| **it == parts[at]).count();
         let key = |at| format!("{}{}", parts[at], before(at));
         let all =
             Vec::from_iter((0..parts.len()).map(|at| PARTS[parts[at]].replace('#', &key(at))));
-        // What is ordered is for one environment.
+        // A promotion or rollback applies to only one environment.
         let all = all.join("\n").replace("production,@", &format!("production,@,{order}"));
         let all = all.replace('@', &deploys).replace("needed", needed);
         let all = all.replace('%', &GROUPS[*group_of_jobs].replace('G', "jobs"));
@@ -287,7 +293,8 @@ impl Week {
         matches!(wish, Wish::Promote(at) if self.is_returned("production", at))
     }
 
-    /// Not of a rollback, which the service refuses, nor of one that has come to a call: its lock is the planner's matter.
+    /// Retries a failed or cancelled run. Skips rollbacks, which the API refuses to retry, and runs
+    /// with a workflow lock, which need the real planner.
     fn retry(&mut self, which: usize) -> bool {
         let state = &self.stage.state;
         let retries: u32 = state.runs_newest_first().map(|it| it.retries).sum();
@@ -395,7 +402,7 @@ impl Week {
         true
     }
 
-    /// Whether this deploy may begin now.
+    /// Asserts that this deployment is allowed to start now.
     fn judge(&self, job: &Job, it: &Begun) {
         let (state, wish) = (&self.stage.state, self.runs[it.run].wish);
         let (project, request) = state.request_of(job.id).unwrap();
@@ -418,12 +425,13 @@ impl Week {
             if !is_later || (&other.key, &other.environment) != (&it.key, &it.environment) {
                 continue;
             }
-            // A later run has been here.
+            // A later run has already started the same job for this environment.
             let has_deployed = request.release > 0 && has_succeeded(other_job);
-            // What is ordered keeps no place for the jobs behind it; neither a return nor a call waits for a gate that it has not.
+            // A promotion or rollback does not hold a queue position for its later jobs. Neither a
+            // rollback nor a called workflow waits for a gate that it does not have.
             let is_alike = self.runs[it.run].file == self.runs[other.run].file;
             let queues = group_of_run == QUEUES && is_alike;
-            // Nor is what makes nothing live ended for having been passed.
+            // A job that makes no release live is not cancelled for being overtaken.
             let may_pass = if group_of_run == QUEUES { "call" } else { "migrate" };
             let (is_in_line, is_over) = match (wish, later) {
                 (Wish::Push, _) => {
@@ -438,7 +446,7 @@ impl Week {
                 ),
                 (Wish::Rollback(_), _) => (queues, false),
             };
-            // A retry goes on where it was, which may be further than the one before it is.
+            // A retry resumes where its run stopped, which may be ahead of the earlier run.
             let is_in_line = is_in_line && !other.is_retry;
             self.check(!is_in_line, "an earlier run goes behind a later one");
             self.check(!(has_deployed && is_over), "what was asked for later is undone");
@@ -462,7 +470,7 @@ impl Week {
     }
 }
 
-/// One of them; the last for `usize::MAX`.
+/// Picks one item by index modulo the length, or the last item for `usize::MAX`.
 fn pick<T>(all: impl Iterator<Item = T>, which: usize) -> Option<T> {
     let mut all = Vec::from_iter(all);
     let at = if which == usize::MAX {

@@ -1,3 +1,6 @@
+//! Tests of repository events (deduplication, approval and import), commit statuses and sign-in
+//! links.
+
 use std::sync::Arc;
 
 use steading_model::{Conclusion, Digest, Forge, Principal, ProjectId, Role, RunId, Timestamp};
@@ -18,11 +21,11 @@ fn a_push_is_one_event_whoever_tells_of_it_and_in_whatever_order() {
         ("hook a-b, hook a-b", "b"),
         ("hook a-b, poll a-b", "b"),
         ("poll a-b, hook a-b", "b"),
-        // The poll asked the forge before the second push.
+        // The poll queried the forge before the second push.
         ("hook a-b, hook b-c, poll a-b", "b c"),
         ("hook b-c, hook a-b, poll b-c", "c (b)"),
         ("poll a-b, hook b-c, hook a-b", "b c (b)"),
-        // Pushed back by force, and forth again.
+        // A force push moves the branch back, and another push moves it forward again.
         ("hook a-b, hook b-a, again a-b", "b a b"),
     ] {
         let mut stage = stage();
@@ -57,7 +60,8 @@ fn an_approval_is_of_one_commit_and_strangers_who_fill_the_line_push_out_strange
     stage.tell("0s grant * * none");
     assert_eq!(approve(&mut stage, 1, "eve"), Err(Rejection::RightLost));
     approve(&mut stage, 1, "admin:root").unwrap();
-    // The same commit goes on at once; in another pull request it asks, and so does the next one.
+    // The approved commit needs no new approval. The same commit in another pull request needs one,
+    // and so does the next commit.
     for event in [again("edited"), pull(2, "x"), pull(1, "y")] {
         add(&mut stage, event).unwrap();
     }
@@ -278,7 +282,7 @@ fn a_link_begins_one_session_within_five_minutes_and_a_restored_farm_knows_none(
     assert!(stage.state.visit("s", NOW).is_none());
 }
 
-/// A run, and its project's repository `o/web`, whose `main` is at `a`.
+/// A farm with one run, whose project has the repository `o/web` with `main` at commit `a`.
 fn stage() -> Stage {
     let mut stage = Stage::default();
     stage.tell("0s admit R1 model");
@@ -312,7 +316,7 @@ fn stage() -> Stage {
     stage
 }
 
-/// `BEFORE-AFTER`.
+/// A push to `main`, written as `BEFORE-AFTER`.
 fn push(moved: &str) -> NewEvent {
     let (before, after) = moved.split_once('-').unwrap();
     let [activity, file, actor, title] = Default::default();
@@ -336,7 +340,7 @@ fn push(moved: &str) -> NewEvent {
     }
 }
 
-/// A stranger's.
+/// A pull request event from a fork.
 fn pull(pull: u64, commit: &str) -> NewEvent {
     let moved = Move::new(&format!("refs/pull/{pull}/head"), "", commit);
     NewEvent {

@@ -1,3 +1,5 @@
+//! Tests of the messages that explain why a job waits.
+
 use crate::testkit::check;
 
 #[test]
@@ -70,7 +72,7 @@ fn a_list_of_labels_that_is_cut_says_so_and_spends_no_room_on_what_it_hides() {
          0s  agent A2 on=y+z
          0s  show wait job-1      -> no agent has label `gpu`; known labels: a, b, c, d, e, f, g, h, i, x, and more",
     );
-    // As every version writes it.
+    // The stored message must stay the same as in earlier versions.
     let known = "a b c d e f g h i steading.parts x y".split(' ').map(str::to_owned).collect();
     let row = crate::explain::Wait::NoLabel { label: "gpu".to_owned(), known }
         .in_a_row(crate::notes::Notes::UpToLevel13);

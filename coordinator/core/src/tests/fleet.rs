@@ -1,3 +1,5 @@
+//! Tests of cordoning, draining and removing agents, and of handing back leases.
+
 use crate::testkit::check;
 
 #[test]

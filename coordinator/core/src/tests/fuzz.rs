@@ -1,5 +1,6 @@
-//! Random stories by seed: what an honest farm does, what no part of it would, and either with
-//! bytes changed on the way. `FUZZ_STORIES` says how many, `FUZZ_FROM` the first seed.
+//! Seeded random scenarios that mix valid proposals, extreme proposals and corrupted encodings.
+//!
+//! `FUZZ_STORIES` sets the number of scenarios, and `FUZZ_FROM` sets the first seed.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,10 @@ use crate::tests::absurd::{Dice, absurd, check_bounds};
 use crate::tests::properties::{KINDS, Step, elapsed_ms, everyone, proposal};
 use crate::{Assignment, FEATURE_LEVEL, ImageError, Proposal, State};
 
-/// Few enough for every build.
+/// The default number of scenarios, which is small enough to run in every build.
 const STORIES: u64 = 40;
 
-/// Proposals of one story.
+/// The number of proposals per scenario.
 const TURNS: u64 = 100;
 
 #[test]
@@ -34,13 +35,14 @@ fn no_story_breaks_the_state() {
         }
     }
     println!("{seen:?}");
-    // Or nothing was tried.
+    // Check that every kind of outcome occurred. Otherwise the test proved nothing.
     let all = ["accepted", "refused", "unreadable", "image refused", "image read"];
     assert!(all.iter().all(|what| seen.contains_key(what)), "{seen:?}");
 }
 
-/// Replicas of one level compare their chains, and a log is applied anew by the next version: a change that
-/// no level marks stops the former, and has jobs of the latter run twice.
+/// A change to `apply` without a new feature level has two consequences. Replicas at the same level
+/// stop, because their hash chains differ. A new version that replays an old log can also run jobs
+/// twice.
 #[test]
 fn what_proposals_do_changes_only_with_a_feature_level() {
     let played = |level| {
@@ -53,7 +55,8 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
                 let (now, mut proposal) =
                     (state.now().plus_ms(elapsed_ms(step[1])), proposal(&state, step));
                 if let Proposal::Assign { assignments } = &mut proposal {
-                    // Not by placement, which may change.
+                    // Choose assignments without the placement policy, which may change at any
+                    // level.
                     let (jobs, agents) =
                         (state.jobs.iter().filter(|it| it.1.is_queued()), everyone(&state));
                     let pairs = jobs
@@ -142,7 +145,7 @@ fn story(seed: u64) -> BTreeMap<&'static str, u64> {
     match damaged(&stage.state, &mut random) {
         Ok(state) => {
             count("image read");
-            // What is wrong with it is said, not stumbled over.
+            // The check may report an error for a corrupt image, but must not panic.
             let _ = state.check_invariants();
         }
         Err(_) => count("image refused"),
@@ -150,7 +153,7 @@ fn story(seed: u64) -> BTreeMap<&'static str, u64> {
     seen
 }
 
-/// The state as an image gives it back that rotted in one place.
+/// Loads the state from its own image after corrupting or removing one row.
 fn damaged(state: &State, random: &mut Random) -> Result<State, ImageError> {
     let mut rows: Vec<_> = state.rows().collect();
     let at = random.below(rows.len() as u64) as usize;
@@ -162,7 +165,7 @@ fn damaged(state: &State, random: &mut Random) -> Result<State, ImageError> {
     State::from_rows(rows)
 }
 
-/// Numbers that a seed repeats (SplitMix64).
+/// A seeded random number generator (SplitMix64).
 struct Random(u64);
 
 impl Random {
@@ -181,7 +184,7 @@ impl Random {
         (0..count).map(|_| self.next() as u8).collect()
     }
 
-    /// Changes a few bytes: another value, one that goes, one too many, or the rest cut off.
+    /// Corrupts a few bytes by changing, removing or inserting them, or by truncating the input.
     fn change(&mut self, bytes: &mut Vec<u8>) {
         for _ in 0..=self.below(3) {
             if bytes.is_empty() {

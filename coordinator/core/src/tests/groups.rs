@@ -1,3 +1,5 @@
+//! Tests of concurrency groups: queueing, superseding, `cancel-in-progress` and deadlocks.
+
 use crate::testkit::check;
 
 #[test]

@@ -1,10 +1,12 @@
+//! Tests of join tokens, name ownership, the deny list and coordinator CAs.
+
 use steading_model::limits::CERTIFICATE_MS;
 use steading_model::{Right, Role, Timestamp};
 
 use crate::testkit::Stage;
 use crate::{Effect, FEATURE_LEVEL, NewToken, Proposal, Rejection, Rights, State};
 
-/// When a story begins, so that nothing of it is at the time that stands for none.
+/// The start time of each scenario. It is not zero, because a zero timestamp means "unset".
 const START_MS: u64 = 1_000_000;
 
 #[test]
@@ -44,7 +46,8 @@ fn a_name_with_a_grant_is_never_free_again() {
         (2, "grant bo run", "ok"),
         (2, "grant new run", "ok"),
         (3, "redeem t s k4 new", granted),
-        // Long after its certificate, and with a table that is full.
+        // The name stays reserved long after its certificate has expired, even though the table is
+        // full.
         (YEAR, "token u client uses=9 ttl=900000", "ok"),
         (YEAR, "redeem u s k5 ada", granted),
         (YEAR, "redeem u s k5 cy", "client/cy"),
@@ -58,7 +61,7 @@ fn a_name_with_a_grant_is_never_free_again() {
         (YEAR, "token v client uses=9 ttl=900000", "ok"),
         (YEAR, "redeem v s k5 ada", granted),
         (YEAR, "redeem v s k1 ada", "client/ada"),
-        // The denial stays, and the key that it was for is forgotten.
+        // The denial survives the restore, but the denied member's key is removed.
         (YEAR, "redeem v s k2 bo", "! access was revoked with `stead deny`"),
         (YEAR, "allow client/bo", "ok"),
         (YEAR, "redeem v s k2 bo", granted),
@@ -74,10 +77,10 @@ fn nobody_takes_a_name_that_another_key_has() {
         (0, "token t agent uses=9 ttl=900000000", "ok"),
         (1, "redeem t s k1 a", "agent/a"),
         (2, "redeem t s k2 a", "! this name is already in use with a different key"),
-        // Another role is another name.
+        // Each role has its own set of names.
         (3, "token c client uses=9 ttl=900000000", "ok"),
         (4, "redeem c s k2 a", "client/a"),
-        // Who may have the name is said by a token that is bound to it.
+        // A token that is bound to the name can reassign it.
         (5, "token b agent uses=1 ttl=900000 name=a", "ok"),
         (6, "redeem b s k3 z", "! the join token was created for a different name"),
         (7, "redeem b s k3 -", "agent/a"),
@@ -147,7 +150,7 @@ fn a_ca_is_believed_for_a_while_after_its_coordinator_left_and_not_when_denied()
     let mut stage = Stage::default();
     let (one, two) = ("1".repeat(32), "2".repeat(32));
     for (replica, storage_id) in [(1, &one), (2, &two)] {
-        // The founder makes itself known, and lets the other one in.
+        // The founder registers itself, and then admits the second coordinator.
         let proposal = if replica == 1 { update(1, storage_id) } else { admit(storage_id) };
         play(&mut stage, 0, proposal);
         let certificate = vec![replica as u8];
@@ -185,7 +188,8 @@ fn anchors(state: &State, ms: u64) -> Vec<u8> {
     anchors.map(|authority| authority.certificate[0]).collect()
 }
 
-/// Each line: when, what is proposed, and the answer.
+/// Runs a scenario. Each entry holds the time in milliseconds, the proposal and the expected
+/// result.
 fn check(story: &[(u64, &str, &str)]) {
     let mut stage = Stage::default();
     for (ms, line, want) in story {

@@ -1,3 +1,5 @@
+//! Tests of converting the state to and from rows, including corrupt input.
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use steading_model::Timestamp;

@@ -1,4 +1,4 @@
-//! What counts as kept for large jobs, and what ends it.
+//! Tests of when an agent counts as reserved for a large job, and when the reservation ends.
 
 use crate::testkit::check;
 

@@ -1,3 +1,5 @@
+//! Tests of granting, expiring and releasing leases, and of automatic retries.
+
 use crate::testkit::{Stage, check};
 
 #[test]
@@ -57,7 +59,7 @@ fn a_long_job_outlives_many_machines_that_are_taken_away_and_still_ends_some_day
          4s  assign job-1 agent-1
          5s  release L32 preempted started -> run-1 is failure",
     );
-    // Where some replica is older they are counted with the others.
+    // At feature level 1, preemptions count toward the same limit as other infrastructure failures.
     let mut stage = Stage::at_level(1);
     stage.tell("0s agent A1\n0s admit R1 a");
     stage.tell(&preempted(1, 6));

@@ -1,3 +1,5 @@
+//! Tests of raising the feature level, and of comparing hash chains during an upgrade.
+
 use crate::testkit::Stage;
 use crate::{Proposal, Rejection};
 use steading_model::Timestamp;
@@ -23,7 +25,7 @@ fn the_level_is_raised_once_all_replicas_know_it_and_never_lowered() {
     for level in [0, 1, 2, 3] {
         assert_eq!(stage.apply(NOW, Proposal::SetFeatureLevel { level }), refused(level));
     }
-    // An older version would not understand the log.
+    // An older version could not read the log.
     assert_eq!(stage.apply(NOW, admit("c", 1)), refused(1));
 }
 
@@ -65,7 +67,7 @@ fn a_new_version_compares_nothing_before_its_row_says_that_it_is_new() {
     stage.apply(NOW, update(1, 1)).unwrap();
     stage.apply(NOW, admit("b", 1)).unwrap();
     assert!(stage.state.chain_is_common(1, 1));
-    // Replica 1 was started as a later version just now, and hashes what that would.
+    // Replica 1 has just restarted with a newer version, whose hashes may differ.
     assert!(!stage.state.chain_is_common(1, 2));
 }
 
@@ -75,7 +77,7 @@ fn the_chain_begins_anew_when_the_last_of_a_later_version_is_gone() {
     stage.apply(NOW, update(1, 1)).unwrap();
     stage.apply(NOW, admit("b", 1)).unwrap();
     assert_eq!(stage.state.chain_from(), 0);
-    // What it hashes from here on may be other than what the others do.
+    // From here on, the upgraded replica's hashes may differ from those of the other replicas.
     stage.apply(NOW, admit("b", 2)).unwrap();
     assert_eq!(stage.state.chain_from(), 0, "nothing is compared yet");
     stage.apply(NOW, admit("b", 1)).unwrap();

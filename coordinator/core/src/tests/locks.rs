@@ -1,8 +1,9 @@
-//! Groups over the jobs of a call, and jobs that a cancel leaves alone.
+//! Tests of concurrency groups that span a called workflow, and of jobs that survive a
+//! cancellation.
 
 use crate::testkit::check;
 
-/// Run 1 holds `g` for its call `d`, whose first job runs under the first lease.
+/// Run 1 holds group `g` for its called workflow `d`, whose first job runs under lease `L1`.
 const HELD: &str = "0s agent A1 slots=9
     0s admit R1 d:(group=g,fast,needed) more
     0s show job-1 -> success

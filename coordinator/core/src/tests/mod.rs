@@ -1,4 +1,5 @@
-//! The core as stories, and as what must hold for any sequence of proposals.
+//! Scenario tests of the state machine, and property tests of the invariants that must hold after
+//! any sequence of proposals.
 
 mod absurd;
 mod agents;

@@ -1,3 +1,5 @@
+//! Tests of rotating OIDC signing keys and refreshing the keys of external issuers.
+
 use std::collections::BTreeMap;
 
 use steading_model::{Principal, Role, Timestamp};

@@ -1,3 +1,6 @@
+//! Tests of the placement policy: the order of jobs, fairness between projects, and the choice of
+//! agent.
+
 use crate::testkit::{Stage, check};
 
 #[test]

@@ -1,7 +1,10 @@
-//! The rules of pools, as stories: lines of the core's, and between them what Kubernetes and the leader do.
+//! Scenario tests of pool scaling. The scenarios mix ordinary `testkit` lines with commands that
+//! simulate Kubernetes and the leader:
 //!
-//! `pool NAME max=9 …` sets a template, `pod NAME PHASE` a pod, of the pool that its name begins with; `plan`
-//! says what is decided, and carries out the drains and deletions. All agents answer that are not `away`.
+//! - `pool NAME max=9 …` sets a pool's template.
+//! - `pod NAME PHASE` sets a pod of the pool whose name is a prefix of `NAME`.
+//! - `plan` prints the planned actions, and carries out the drains and deletions.
+//! - `away NAME` disconnects an agent. All other agents are connected.
 
 mod troubles;
 
@@ -45,7 +48,7 @@ fn a_pool_grows_for_no_more_than_a_project_may_run() {
 
 #[test]
 fn jobs_are_packed_by_what_they_need() {
-    // Agents have four slots and four processors.
+    // The agents of pool `p` have four slots and four CPUs.
     for (jobs, want) in [
         ("a b c d", "create p 1"),
         ("a b c d e", "create p 2"),
@@ -328,7 +331,7 @@ fn check(story: &str) {
     }
 }
 
-/// It has nothing to do with the state's.
+/// Parses a time for the pool controller's clock, which is independent of the state's time.
 fn clock(time: &str) -> Timestamp {
     let (number, unit) = time.split_at(time.len() - 1);
     Timestamp::from_ms(number.parse::<u64>().unwrap() * if unit == "m" { 60_000 } else { 1_000 })

@@ -1,3 +1,5 @@
+//! Tests of projects: grants, trust levels, secrets, limits, retention and removal.
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use steading_model::{FOREIGN_PREFIX, Trust};
@@ -373,8 +375,10 @@ fn projects_that_nobody_uses_give_way_and_numbers_are_never_used_again() {
     assert!(after[0].min(after[1]) > RUNS_GAP && after[0].abs_diff(after[1]) >= RUNS_GAP);
 }
 
-/// Lines that come between the proposals of any story. Those add legs to `b` and `h` with a `max-parallel`, which no
-/// planner gives to some legs of a job only: so these have other names.
+/// Scenario lines that are interleaved with the random proposals.
+///
+/// Their jobs avoid the keys `b` and `h`. The random proposals add jobs with `max-parallel` under
+/// those keys, and no planner sets `max-parallel` on only some jobs of a matrix.
 const LINES: [&str; 14] = [
     "project p",
     "project p",

@@ -1,3 +1,6 @@
+//! Property tests that apply random sequences of plausible proposals, and the generators that other
+//! tests share.
+
 use std::collections::BTreeSet;
 
 use proptest::collection::vec;
@@ -14,19 +17,19 @@ use crate::{
     Proposal, Request, Resolution, State,
 };
 
-/// One step of a random story: what is done, how much time went by, and four choices
-/// of whom it is done to. Few names, so that proposals collide: collisions are where
-/// the bugs are.
+/// One step of a random scenario: the kind of proposal, the elapsed time, and four bytes that
+/// select its targets. The generators use few distinct names, because proposals that collide expose
+/// the most bugs.
 pub(super) type Step = [u8; 6];
 
-/// Kinds of steps, the common ones counted several times.
+/// The number of choices for a step's kind. Common kinds have several choices.
 pub(super) const KINDS: u8 = 35;
 
 pub(super) fn step() -> impl Strategy<Value = Step> {
     (0u8..KINDS, any::<[u8; 5]>()).prop_map(|(kind, [a, b, c, d, e])| [kind, a, b, c, d, e])
 }
 
-/// Plays the steps. The stage checks after each what must always hold.
+/// Applies the steps. `Stage` checks the invariants after each step.
 pub(super) fn play(stage: &mut Stage, steps: &[Step]) {
     for step in steps {
         let now = stage.state.now().plus_ms(elapsed_ms(step[1]));
@@ -108,7 +111,8 @@ proptest! {
         if full {
             return Ok(());
         }
-        // For one that waited long and fits nowhere, room may have been kept free.
+        // Capacity may be reserved, and so left free, for a job that has waited long and fits
+        // nowhere.
         let waits_long = |job: &&Job| now.since_ms(job.queued) >= PASSED_BY_MS;
         if stage.state.queued().iter().any(waits_long) {
             return Ok(());
@@ -125,7 +129,7 @@ proptest! {
     }
 }
 
-/// Few enough for every build; `PROPTEST_CASES` says another number.
+/// Uses few enough cases to run in every build. Set `PROPTEST_CASES` to override the number.
 pub(super) fn some_cases() -> ProptestConfig {
     let asked = std::env::var_os("PROPTEST_CASES").is_some();
     let cases = if asked { ProptestConfig::default().cases } else { 48 };
@@ -133,7 +137,7 @@ pub(super) fn some_cases() -> ProptestConfig {
 }
 
 pub(super) fn elapsed_ms(choice: u8) -> u64 {
-    // Mostly moments; now and then a day, in which request ids expire.
+    // Usually only a moment passes. Occasionally a day passes, so that request IDs expire.
     match choice {
         0..=199 => u64::from(choice),
         200..=250 => 20_000,
@@ -150,10 +154,11 @@ pub(super) fn everyone(state: &State) -> BTreeSet<(AgentId, Incarnation)> {
     state.agents().map(|agent| (agent.id, agent.incarnation)).collect()
 }
 
-/// What an honest farm does with what is left: seal, plan, place, succeed.
+/// Finishes all remaining work as a healthy farm would, by sealing and planning runs, and placing
+/// and completing jobs.
 fn finish_everything(stage: &mut Stage) {
     let now = stage.state.now();
-    // One agent of each kind that can run whatever there is.
+    // Register one on-demand and one spot agent that can run any job.
     let leases = stage.state.leased().filter_map(Job::lease).collect();
     stage.apply(now, Proposal::ExpireLeases { leases }).unwrap();
     let agents = stage.state.agents().filter(|agent| !agent.removed);
@@ -328,7 +333,7 @@ fn fleet_proposal(state: &State, kind: u8, [a, b, c, d]: [u8; 4]) -> Proposal {
     }
 }
 
-/// Mostly a run that goes on, sometimes any.
+/// Usually picks a run in progress, and occasionally an arbitrary run ID.
 fn run(state: &State, choice: u8) -> RunId {
     let open: Vec<RunId> = state.open_runs().map(|run| run.id).collect();
     let any = RunId::from_counter(u64::from(choice % 7));
@@ -338,7 +343,7 @@ fn run(state: &State, choice: u8) -> RunId {
     }
 }
 
-/// Mostly a live lease, sometimes one that never was or is no more.
+/// Usually picks a current lease, and occasionally a stale or unknown lease.
 fn lease(state: &State, choice: u8, stale: u8) -> Lease {
     let live: Vec<Lease> = state.leased().filter_map(Job::lease).collect();
     let work = Work { job: JobId::from_counter(u64::from(choice % 9)), attempt: 1 };
@@ -404,7 +409,7 @@ fn jobs(count: u8, seed: u8) -> Vec<NewJob> {
         "o::(group=h,fast,needed,cancels)",
         "o:b(group=i)",
     ];
-    // Now and then the same job over again, which is refused.
+    // A stride of zero repeats the same job, which is rejected.
     let (first, stride) = (usize::from(seed), usize::from(seed % 4));
     let kinds = (0..usize::from(count % 5)).map(|n| KINDS[(first + n * stride) % KINDS.len()]);
     kinds.map(job).collect()

@@ -1,3 +1,5 @@
+//! Tests of the read-only queries on the state.
+
 use steading_model::RunId;
 
 use crate::State;

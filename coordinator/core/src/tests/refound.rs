@@ -1,3 +1,5 @@
+//! Tests of creating a new cluster from the state of an old cluster.
+
 use steading_model::{Conclusion, StepCounts, Timestamp};
 
 use crate::testkit::Stage;
@@ -35,11 +37,12 @@ fn a_new_group_goes_on_with_the_runs_and_believes_nobody_of_the_old_one() {
     assert_eq!((state.leased().count(), state.queue_len(), state.replicas().count()), (0, 2, 0));
     assert!(state.version() > before.version() + EPOCHS_GAP);
     assert_ne!(state.chain(), before.chain());
-    // What was being cancelled is; what ran begins again, as if it never had.
+    // The run that was being cancelled has ended. The running job is queued again without using a
+    // retry.
     let run = |number: usize| state.runs_newest_first().nth(number).unwrap().clone();
     assert!(run(0).has_ended() && !run(1).has_ended());
     assert_eq!(state.job(lease.work.job).unwrap().infrastructure_retries, 0);
-    // Whoever watched the old group's future is told anew.
+    // The run's version exceeds any version that a watcher of the old cluster could have seen.
     assert!(run(1).version > before.version() + EPOCHS_GAP);
 
     let outcome = Outcome {

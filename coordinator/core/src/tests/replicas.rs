@@ -1,3 +1,5 @@
+//! Tests of admitting, updating and removing coordinators.
+
 use steading_model::Timestamp;
 
 use crate::testkit::Stage;
@@ -74,8 +76,8 @@ fn a_full_table_forgets_who_was_removed_first() {
     ]);
 }
 
-/// Each line is a proposal, and the replicas after it or why it was refused. A letter
-/// stands for the directory of that digit.
+/// Runs a scenario. Each entry holds a proposal, and either the resulting replicas or the
+/// rejection. A single letter stands for a storage ID that repeats that hexadecimal digit.
 fn check(story: &[(&str, &str)]) {
     let mut stage = Stage::default();
     for (line, want) in story {

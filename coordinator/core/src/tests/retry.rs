@@ -1,3 +1,5 @@
+//! Tests of retrying finished runs, and of the records of earlier attempts and stale results.
+
 use crate::testkit::check;
 
 #[test]

@@ -1,9 +1,10 @@
-//! Releases, what is live, and the ways back.
+//! Tests of releases, rollouts, deployment history and rollbacks.
 
 use super::approvals::farm;
 use crate::testkit::Stage;
 
-/// Runs 1 to 3 (jobs 1 to 3, leases 1 to 3) have released `a`, `b` and `c` as `app`.
+/// A farm in which runs 1 to 3 (with jobs and leases 1 to 3) have created the `app` releases `a`,
+/// `b` and `c`.
 pub(super) fn released() -> Stage {
     let mut stage = farm();
     stage.tell(
@@ -21,7 +22,7 @@ pub(super) fn released() -> Stage {
     stage
 }
 
-/// Job and lease `at` take a release to staging, as far as `phase`.
+/// Scenario lines in which job and lease number `at` roll a release out to staging, up to `phase`.
 pub(super) fn roll(time: &str, at: u32, flags: &str, phase: &str) -> String {
     format!(
         "{time} admit R{at} ship(to=staging,rolls,{flags}) trust=trusted by=ci

@@ -1,4 +1,5 @@
-//! Room that is kept for large jobs, and who may use it meanwhile.
+//! Tests of reserving capacity for large jobs, and of which jobs may use a reserved agent in the
+//! meantime.
 
 use crate::testkit::check;
 
@@ -399,7 +400,7 @@ fn an_agent_is_kept_for_half_as_long_as_the_job_waits() {
          1s     admit R2 large(cpu=4000) project=one
         ",
     );
-    // One look at the queue every minute, and nothing else runs there.
+    // Run one placement pass per minute, while no other job starts on the agent.
     for at in 3..500 {
         story += &format!("{}s show place agent-1 ->\n", at * 60);
     }

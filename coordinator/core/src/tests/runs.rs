@@ -1,3 +1,5 @@
+//! Tests of the lifecycle of runs: admission, planning, `fail-fast`, cancellation and removal.
+
 use crate::limits::JOBS_PER_RUN_MAX;
 use crate::testkit::{Stage, check};
 
@@ -126,7 +128,7 @@ fn a_run_that_is_full_ends_with_the_reason() {
         )
     };
     check(&story("2s  extend run-1 r=0 seen=1 plan/256(failed)  -> run-1 is failure"));
-    // Where some replica is older there is no room for the reason.
+    // At feature level 1, the job that reports the error is not exempt from the limit.
     let end = format!(
         "2s  extend run-1 r=0 seen=1 plan/256(failed)  -> {refused}
          3s  extend run-1 r=0 seen=1 more              -> run-1 is failure"

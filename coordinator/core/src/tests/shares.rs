@@ -1,4 +1,4 @@
-//! A farm that is full, or that one client would fill.
+//! Tests of per-client quotas, and of retention when the farm's tables are full.
 
 use crate::testkit::{Stage, check};
 

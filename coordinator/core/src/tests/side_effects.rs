@@ -1,3 +1,6 @@
+//! Tests that jobs with side effects are not repeated automatically, and that they prefer on-demand
+//! agents.
+
 use crate::testkit::check;
 
 #[test]

@@ -1,4 +1,4 @@
-//! In which order deploys go, and what a rollback passes.
+//! Tests of the order of deployments, and of the requests that a rollback overtakes.
 
 use super::approvals::farm;
 use super::rollouts::{live, released, roll, way_back};
@@ -352,7 +352,7 @@ fn a_rollback_passes_what_has_not_begun() {
 
 #[test]
 fn a_rollback_that_is_stuck_knows_which_stuck_release_it_leaves() {
-    // Job 7 asks for `c` again, and request 5 is the rollback.
+    // Job 7 requests release `c` again, and request 5 is the rollback.
     let stuck = || {
         let mut stage = two_live();
         stage.tell(&format!(

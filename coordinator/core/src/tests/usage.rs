@@ -1,3 +1,5 @@
+//! Tests of slot time accounting by month, project and pool.
+
 use std::collections::BTreeMap;
 
 use steading_model::{RunId, Timestamp};
@@ -56,7 +58,7 @@ fn a_month_that_is_full_loses_no_time_and_the_oldest_months_go_first() {
     assert_eq!(counts, [0, 0, 4, 4]);
 }
 
-/// One millisecond of a slot in each of these pools.
+/// A proposal that records one slot-millisecond for each of these pools.
 fn slots(pools: &[&str]) -> Proposal {
     let slot_ms_by_pool: BTreeMap<_, _> =
         pools.iter().map(|pool| ((*pool).to_owned(), 1)).collect();

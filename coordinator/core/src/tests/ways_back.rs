@@ -1,9 +1,10 @@
-//! What is live, and where a rollback goes, after jobs without a rollout, retries, cancels and work by hand.
+//! Tests of the live release and the rollback target after deployments without a rollout, retries,
+//! cancellations and manual resolution.
 
 use super::rollouts::{live, released, roll, way_back};
 use crate::testkit::Stage;
 
-/// Jobs 4 and 5 have made `a` and then `b` live in staging.
+/// A farm in which jobs 4 and 5 have made `a` and then `b` live in staging.
 pub(super) fn two_live() -> Stage {
     let mut stage = released();
     stage.tell(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b")));
@@ -71,7 +72,7 @@ fn what_was_live_before_such_a_job_stays_so() {
 
 #[test]
 fn from_a_job_that_failed_without_a_rollout_the_way_back_is_what_is_live() {
-    // The second one only tested what is live.
+    // In the second case, the failed job had the release that was already live.
     for (digest, want) in [("c", "b"), ("b", "a")] {
         let mut stage = two_live();
         stage.tell(&format!(

@@ -1,4 +1,5 @@
-//! What `fromJSON` has read during one plan: each leg of a matrix asks the same large text for its own part.
+//! Caches `fromJSON` results for the duration of one plan. Without the cache, every job of a matrix
+//! would parse the same large document to read its own part.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -8,18 +9,21 @@ use super::error::ExpressionError;
 use super::function::from_json;
 use super::value::Value;
 
-/// How many are kept, and of how many bytes each: an output has a mebibyte at most.
+/// Maximum number of cached documents. `CACHED_SIZE_RANGE` ends at 1 MiB, the maximum size of an
+/// output.
 const KEPT_MAX: usize = 4;
 const KEPT_BYTES: RangeInclusive<usize> = 512..=1 << 20;
 
-/// Texts with their values, the one that was used last at the front. Clones share them.
+/// An LRU cache of JSON texts and their parsed values, most recently used first. Clones share the
+/// cache.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Documents(Arc<Mutex<VecDeque<Document>>>);
 
 type Document = (Arc<str>, Value);
 
 impl Documents {
-    /// Others get the very same arrays and objects: see [`Value::apart`].
+    /// Parses `text`, or returns the cached value. All callers share the same arrays and objects,
+    /// so use `Value::deep_copy` wherever identity is observable.
     pub(super) fn read(&self, text: &Arc<str>) -> Result<Value, ExpressionError> {
         if !KEPT_BYTES.contains(&text.len()) {
             return from_json(text);

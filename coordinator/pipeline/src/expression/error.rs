@@ -1,8 +1,8 @@
-//! Why an expression has no value.
+//! Errors from lexing, parsing and evaluating expressions.
 
 use std::fmt;
 
-/// Which part of the work failed.
+/// The phase in which an expression failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
     Lexing,
@@ -11,7 +11,7 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// The word in JSON.
+    /// The name of the phase in JSON output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lexing => "lexing",
@@ -21,18 +21,18 @@ impl ErrorKind {
     }
 }
 
-/// Why an expression has no value. Always the author's mistake.
+/// An invalid or failed expression. The cause is always a mistake in the workflow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpressionError {
     pub kind: ErrorKind,
-    /// Where in the text that was given, in characters from 0. The start of the
-    /// expression for what only its evaluation shows.
+    /// 0-based character offset of the error in the input string. Evaluation errors point at the
+    /// start of the expression.
     pub offset: usize,
-    /// What is wrong, without saying where.
+    /// The error message, without a position.
     pub message: String,
     /// The expression, without `${{ }}`.
     pub expression: String,
-    /// [`Self::offset`], but from the start of [`Self::expression`].
+    /// Like [`Self::offset`], but relative to the start of [`Self::expression`].
     pub position: usize,
 }
 
@@ -46,7 +46,7 @@ impl ExpressionError {
         Self::new(ErrorKind::Evaluation, 0, message)
     }
 
-    /// Says in which expression it is, and where that begins in the text.
+    /// Attaches the failing expression and its start offset in the input string.
     pub(crate) fn within(mut self, expression: &str, start: usize) -> Self {
         expression.clone_into(&mut self.expression);
         self.offset = self.position + start;

@@ -1,4 +1,4 @@
-//! From a tree to a value, within a bound of memory.
+//! Evaluates an expression's syntax tree under a memory limit.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -27,11 +27,12 @@ impl Evaluator<'_> {
         })
     }
 
-    /// For who only selects in it: other evaluations may have the same arrays and objects.
+    /// Evaluates `tree` without copying cached `fromJSON` results, which other evaluations may
+    /// share. Use this only for a value that is about to be indexed or filtered.
     fn shared(&self, tree: &Expr) -> Result<Value, ExpressionError> {
         let before = self.memory.live.get();
         let value = self.node(tree)?;
-        // What the operands took is free again; the result is not.
+        // Release the operands' memory, and charge only for the result.
         self.memory.live.set(before);
         let made_here = matches!(tree, Expr::Call { .. } | Expr::Filter { .. });
         if made_here {
@@ -72,7 +73,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// The first operand that is as truthy as `wanted`, or else the last.
+    /// Returns the first operand whose truthiness equals `wanted`, or else the last operand.
     fn first(&self, operands: &[Expr], wanted: bool) -> Result<Value, ExpressionError> {
         let mut last = Value::Null;
         for operand in operands {
@@ -84,7 +85,7 @@ impl Evaluator<'_> {
         Ok(last)
     }
 
-    /// Pairs of predicate and value, then a default.
+    /// Evaluates `case()`, whose arguments are predicate-value pairs followed by a default.
     fn case(&self, arguments: &[Expr]) -> Result<Value, ExpressionError> {
         let mut rest = arguments;
         while let [predicate, value, after @ ..] = rest {
@@ -101,7 +102,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Whether it is what `fromJSON` gives, or a part of that.
+/// Whether `tree` yields the result of `fromJSON`, or part of that result.
 fn is_of_json(tree: &Expr) -> bool {
     match tree {
         Expr::Index { of, .. } | Expr::Filter { of } => is_of_json(of),
@@ -109,7 +110,7 @@ fn is_of_json(tree: &Expr) -> bool {
     }
 }
 
-/// `of.*`: the members, as an array in which an index selects in every item.
+/// Evaluates `of.*`. The result is a filtered array, for which a later index applies to each item.
 fn filter(of: &Value) -> Value {
     let items = match of {
         Value::Array(array) if array.filtered => array.items.iter().flat_map(members).collect(),
@@ -126,7 +127,7 @@ fn members(of: &Value) -> Vec<Value> {
     }
 }
 
-/// `of[index]`. What is not there is null, and in a filtered array nothing at all.
+/// Evaluates `of[index]`. A missing member yields null, or is omitted if `of` is a filtered array.
 fn select(of: &Value, index: &Value) -> Value {
     match of {
         Value::Array(array) if array.filtered => {
@@ -142,7 +143,7 @@ fn member(of: &Value, index: &Value) -> Option<Value> {
         Value::Object(object) if index.is_primitive() => object.get(&index.to_text()).cloned(),
         Value::Array(array) => {
             let at = index.to_number();
-            // Also false for NaN.
+            // The range check also rejects NaN.
             #[allow(clippy::cast_precision_loss, reason = "no array is that long")]
             let within = at >= 0.0 && at < array.items.len() as f64;
             #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "within")]
@@ -164,9 +165,10 @@ fn compare(comparison: Comparison, left: &Value, right: &Value) -> bool {
     }
 }
 
-/// About what a value takes, bytes. Members of contexts are shared and count only once, here as nothing.
+/// Approximate size of a value in bytes. The contents of nested values are not counted, because
+/// they are shared with the contexts.
 fn size(value: &Value) -> usize {
-    /// Of any object in .NET.
+    /// Overhead of a .NET object, in bytes.
     const OBJECT: usize = 24;
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => OBJECT,

@@ -1,4 +1,4 @@
-//! The functions, and what each needs.
+//! The built-in functions of the expression language: their names, arities and implementations.
 
 use std::ops::RangeInclusive;
 
@@ -7,7 +7,7 @@ use super::error::ExpressionError;
 use super::memory::Memory;
 use super::value::{Value, fold_case, loosely_equal};
 
-/// Most arguments of one call. What GitHub accepts.
+/// Maximum number of arguments in a call, as on GitHub.
 const ARGUMENTS_MAX: usize = 255;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(crate) enum Function {
     Success,
 }
 
-/// How each is written, and how many arguments it takes. Messages list them in this order.
+/// The name and arity of each function. Error messages list the functions in this order.
 const KNOWN: [(&str, Function, RangeInclusive<usize>); 13] = [
     ("always", Function::Always, 0..=0),
     ("cancelled", Function::Cancelled, 0..=0),
@@ -45,7 +45,7 @@ const KNOWN: [(&str, Function, RangeInclusive<usize>); 13] = [
 ];
 
 impl Function {
-    /// Whether the text of its arguments is in what it gives.
+    /// Whether the function's result can contain text from its arguments.
     pub(crate) const fn gives_text(self) -> bool {
         matches!(self, Self::Case | Self::Format | Self::FromJson | Self::Join | Self::ToJson)
     }
@@ -55,34 +55,35 @@ impl Function {
     }
 }
 
-/// Which functions an expression may use besides those that are always there.
+/// The optional functions that an expression may call. All other functions are always available.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Functions {
     pub(crate) hash_files: bool,
     pub(crate) status: StatusFunctions,
 }
 
-/// Which status functions there are.
+/// Which form of the status functions is available.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum StatusFunctions {
     #[default]
     None,
-    /// Of a step: no arguments.
+    /// In a step, status functions take no arguments.
     Step,
-    /// Of a job: `success` and `failure` take job ids.
+    /// In a job, `success` and `failure` accept job IDs.
     Job,
 }
 
 impl Functions {
-    /// All of them, for where the text was checked before.
+    /// Allows every function. Used for expressions that have already been validated.
     pub(crate) const ALL: Self = Self { hash_files: true, status: StatusFunctions::Job };
 
-    /// How those that there are are written.
+    /// The names of the available functions.
     pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
         KNOWN.into_iter().map(|(name, ..)| name).filter(move |name| self.find(name).is_some())
     }
 
-    /// The function of this name, in any case, and how many arguments it takes.
+    /// Looks up an available function by its case-insensitive name. Returns the function and its
+    /// arity.
     pub(super) fn find(self, name: &str) -> Option<(Function, RangeInclusive<usize>)> {
         let (_, function, arity) = KNOWN.into_iter().find(|it| it.0.eq_ignore_ascii_case(name))?;
         if function == Function::HashFiles && !self.hash_files {
@@ -96,7 +97,8 @@ impl Functions {
     }
 }
 
-/// Calls a function other than `case`, which chooses among arguments before they are evaluated.
+/// Calls a function with evaluated arguments. The evaluator handles `case` itself, because `case`
+/// evaluates its arguments lazily.
 pub(super) fn call(
     function: Function,
     arguments: &[Value],
@@ -139,13 +141,14 @@ fn contains(search: &Value, item: &Value) -> bool {
     }
 }
 
-/// Whether `test` holds for both as text in one case; never for arrays and objects.
+/// Applies `test` to both values as case-folded strings. Returns false for arrays and objects.
 fn in_any_case(text: &Value, part: &Value, test: fn(&str, &str) -> bool) -> bool {
     let primitive = text.is_primitive() && part.is_primitive();
     primitive && test(&fold_case(&text.to_text()), &fold_case(&part.to_text()))
 }
 
-/// `{0}` stands for the first argument; `{{` and `}}` for one brace.
+/// Implements `format()`. `{0}` is replaced by the first argument, and `{{` and `}}` are escaped
+/// braces.
 fn format_text(
     format: &str,
     arguments: &[Value],
@@ -170,7 +173,7 @@ fn format_text(
             return Err(invalid());
         }
         let (index, after) = rest.split_once('}').ok_or_else(invalid)?;
-        // A digit must come first; a `{` cannot stand between.
+        // Only digits may appear between the braces.
         if index.is_empty() || !index.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(invalid());
         }
@@ -188,7 +191,7 @@ fn format_text(
     Ok(text)
 }
 
-/// Items of an array as text, with a separator (`,` unless given) between them.
+/// Implements `join()`. The default separator is `,`.
 fn join(
     items: &Value,
     separator: Option<&Value>,

@@ -9,11 +9,11 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-/// The first value of the text.
+/// Parses the first JSON value in `text`.
 ///
 /// # Errors
 ///
-/// What is wrong with it as strict JSON.
+/// Returns the error from parsing `text` as strict JSON.
 pub fn read(text: &str) -> serde_json::Result<Value> {
     serde_json::from_str(text).or_else(|error| {
         let strict = strict(text);
@@ -25,7 +25,7 @@ pub fn read(text: &str) -> serde_json::Result<Value> {
     })
 }
 
-/// The same in strict JSON, as far as it means anything.
+/// Rewrites the runner's JSON dialect as strict JSON. Invalid input stays invalid.
 fn strict(text: &str) -> String {
     let is_of_word = |it: char| it.is_alphanumeric() || "_$.+-".contains(it);
     let (mut strict, mut rest) = (String::new(), text);
@@ -53,7 +53,7 @@ fn strict(text: &str) -> String {
                     _ if is_key && strict.trim_end().ends_with(['{', ',']) => {
                         write!(strict, "\"{word}\"")
                     }
-                    // `fatal: …` and `12:30` begin with no value.
+                    // Reject text such as `fatal: …` or `12:30`, which does not start with a value.
                     _ if is_key => return strict,
                     Some(number) if number.abs() < 1e15 && number.fract() == 0.0 => {
                         write!(strict, "{number}")
@@ -69,7 +69,8 @@ fn strict(text: &str) -> String {
     strict
 }
 
-/// Writes a text that `quote` has opened. Returns what follows it.
+/// Appends a string literal to `strict`. `text` starts just after the opening `quote`. Returns the
+/// text after the closing quote.
 fn quoted<'a>(text: &'a str, quote: char, strict: &mut String) -> &'a str {
     let mut characters = text.chars();
     strict.push('"');

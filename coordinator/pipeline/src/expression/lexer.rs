@@ -1,9 +1,9 @@
-//! From characters to tokens.
+//! Splits an expression into tokens.
 
 use super::error::{ErrorKind, ExpressionError};
 use super::number;
 
-/// Longest expression, characters. What GitHub accepts.
+/// Maximum length of an expression in characters, as on GitHub.
 pub(crate) const LENGTH_MAX: usize = 21_000;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -32,7 +32,8 @@ pub(crate) enum Comparison {
 }
 
 impl Comparison {
-    /// `==` and `!=`, which bind looser than the others.
+    /// Whether the operator is `==` or `!=`, which have lower precedence than the other
+    /// comparisons.
     pub(super) const fn is_equality(self) -> bool {
         matches!(self, Self::Equal | Self::NotEqual)
     }
@@ -45,21 +46,21 @@ pub(super) enum TokenKind {
     Bool(bool),
     Number(f64),
     String(String),
-    /// A context, a function or, after a dot, a property.
+    /// The name of a context, a function or (after a dot) a property.
     Word,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Token {
     pub(super) kind: TokenKind,
-    /// As written.
+    /// The token's source text.
     pub(super) text: String,
-    /// Characters before it.
+    /// 0-based character offset in the expression.
     pub(super) position: usize,
 }
 
-/// Cuts the expression into tokens. The whole of it is cut before any of it is
-/// parsed, so that a symbol which is no token is always told first.
+/// Splits the expression into tokens. Lexing finishes before parsing starts, so a lexing error is
+/// always reported ahead of a syntax error.
 pub(super) fn lex(expression: &str) -> Result<Vec<Token>, ExpressionError> {
     let chars: Vec<char> = expression.chars().collect();
     if chars.len() > LENGTH_MAX {
@@ -96,7 +97,7 @@ impl Lexer<'_> {
         }
     }
 
-    /// The symbol that begins here, and its length.
+    /// Returns the symbol at the current position, and its length.
     fn symbol(&self, c: char) -> Option<(Symbol, usize)> {
         let next = self.chars.get(self.at + 1).copied();
         let found = match (c, next) {
@@ -121,7 +122,8 @@ impl Lexer<'_> {
         Some(found)
     }
 
-    /// Elsewhere a dot begins a number.
+    /// Whether a dot after the previous token is a property access. Otherwise the dot starts a
+    /// number.
     fn can_be_followed_by_a_dot(&self) -> bool {
         match self.tokens.last().map(|token| &token.kind) {
             Some(TokenKind::Word) => true,
@@ -184,8 +186,8 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    /// Where the token that begins here ends: it takes its first character, and
-    /// those after it that belong to it.
+    /// Returns the end offset of the current token, which consists of its first character and the
+    /// following characters that satisfy `belongs`.
     fn end(&self, belongs: impl Fn(char) -> bool) -> usize {
         let rest = &self.chars[self.at + 1..];
         self.at + 1 + rest.iter().position(|&c| !belongs(c)).unwrap_or(rest.len())
@@ -210,7 +212,7 @@ fn is_boundary(c: char) -> bool {
     "([)],.!><=&|".contains(c) || c.is_whitespace()
 }
 
-/// Whether the text can name a context, a function or a property.
+/// Whether `text` is a valid name for a context, function or property.
 pub(crate) fn is_word(text: &str) -> bool {
     let mut chars = text.chars();
     let first = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');

@@ -1,16 +1,17 @@
-//! Which members of a context a text reads, without evaluating it.
+//! Statically finds the members of a context that a string's expressions read, such as `A` in
+//! `secrets.A`.
 
 use std::collections::BTreeSet;
 
 use super::lexer::{Symbol, Token, TokenKind, lex};
 use super::template::{ConditionText, Piece, condition_text, pieces};
 
-/// Members of one context. Their names differ in more than case.
+/// A case-insensitive set of the members that are read from one context.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Members {
-    /// Nobody can tell which: `toJSON(secrets)`, `secrets[matrix.name]`.
+    /// True if any member may be read, as in `toJSON(secrets)` or `secrets[matrix.name]`.
     pub(crate) all: bool,
-    /// In lower case.
+    /// Lowercase member names.
     pub(crate) named: BTreeSet<String>,
 }
 
@@ -19,13 +20,14 @@ impl Members {
         self.all || self.named.contains(name)
     }
 
-    /// Adds what a text reads of `context`. `is_condition`: it is an `if`, which needs no
-    /// `${{ }}`. What cannot be read has no value either.
+    /// Adds the members of `context` that `text` reads. Set `is_condition` for an `if`, where
+    /// `${{ }}` is optional. Malformed expressions are ignored, because they cannot be evaluated
+    /// either.
     pub(crate) fn read(&mut self, text: &str, is_condition: bool, context: &str) {
         self.read_beyond(None, text, is_condition, context);
     }
 
-    /// The same, but for where only this `property` of a member is read.
+    /// Like `read`, but ignores accesses that read only the given `property` of a member.
     pub(crate) fn read_beyond(
         &mut self,
         property: Option<&str>,
@@ -44,7 +46,7 @@ impl Members {
     }
 
     fn read_expression(&mut self, source: &str, context: &str, beyond: Option<&str>) {
-        // Most texts speak of something else.
+        // Fast path: most expressions do not mention the context.
         if !source
             .as_bytes()
             .windows(context.len())
@@ -69,7 +71,8 @@ impl Members {
     }
 }
 
-/// The name, in lower case, of the `.name` or `['name']` that the tokens begin with; and what follows that, or a `.*`.
+/// Parses a leading `.name`, `['name']` or `.*`. Returns the lowercase name, if any, and the
+/// remaining tokens.
 fn accessed(tokens: &[Token]) -> (Option<String>, &[Token]) {
     match tokens {
         [dot, word, rest @ ..] if is(dot, Symbol::Dot) => {

@@ -1,11 +1,11 @@
-//! The bound on what one evaluation may take of memory.
+//! Limits the memory that one expression evaluation may use.
 
 use std::cell::Cell;
 
 use super::error::ExpressionError;
 
-/// Bytes that the results of one evaluation may take at once. Counted as .NET
-/// counts them, two bytes a character, so that what GitHub refuses is refused here.
+/// Tracks the bytes held by an evaluation's live values. Sizes are counted as in .NET, at two bytes
+/// per character, so that the limit rejects the same expressions as GitHub does.
 #[derive(Debug)]
 pub(super) struct Memory {
     max: usize,
@@ -17,9 +17,10 @@ impl Memory {
         Self { max, live: Cell::new(0) }
     }
 
-    /// Whether a text under construction still has room.
+    /// Checks that a string under construction is still within the limit.
     pub(super) fn check_text(&self, text: &str) -> Result<(), ExpressionError> {
-        // Bytes are at most twice too few for what is not ASCII, which a bound may be.
+        // Doubling the UTF-8 length is exact only for ASCII, but an estimate is good enough for a
+        // limit.
         self.check(text.len().saturating_mul(2))
     }
 

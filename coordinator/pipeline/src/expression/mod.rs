@@ -1,5 +1,5 @@
-//! The `${{ }}` language: values, contexts, evaluation. Used by the planner, by
-//! the agent and by `stead expr`.
+//! Parses and evaluates the `${{ }}` expression language. The planner, the agent and `stead expr`
+//! share this implementation.
 
 mod documents;
 mod error;
@@ -32,7 +32,8 @@ pub use value::{Array, Object, Value};
 pub(crate) use value::{fold_case, loosely_equal};
 pub(crate) use why::why_false;
 
-/// How what came before went, for `success()`, `failure()` and `cancelled()`.
+/// The combined status of the preceding steps or jobs, as tested by `success()`, `failure()` and
+/// `cancelled()`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Status {
     #[default]
@@ -41,37 +42,40 @@ pub enum Status {
     Cancelled,
 }
 
-/// What the functions of an expression see of the world.
+/// Supplies the external state that the status functions and `hashFiles` depend on.
 pub trait World {
-    /// Of the job on an agent; of all needs, direct or not, in the planner.
+    /// On an agent, the status of the current job. In the planner, the combined status of all
+    /// direct and transitive `needs`.
     fn status(&self) -> Status;
 
-    /// `hashFiles(patterns…)`: the digest in hexadecimal, empty when nothing matches.
+    /// Implements `hashFiles(patterns…)`. Returns a hexadecimal digest, or an empty string if no
+    /// file matches.
     ///
     /// # Errors
     ///
-    /// A sentence for the person who wrote the expression.
+    /// Returns a message for the workflow's author.
     fn hash_files(&self, patterns: &[String]) -> Result<String, String>;
 
-    /// `cancelled()`.
+    /// Implements `cancelled()`.
     fn cancelled(&self) -> bool {
         self.status() == Status::Cancelled
     }
 
-    /// `success(JOB…)`, which only the planner can answer for named jobs.
+    /// Implements `success(JOB…)`. Only the planner's implementation uses the job names.
     fn success(&self, jobs: &[String]) -> bool {
         let _ = jobs;
         self.status() == Status::Success
     }
 
-    /// `failure(JOB…)`.
+    /// Implements `failure(JOB…)`. Only the planner's implementation uses the job names.
     fn failure(&self, jobs: &[String]) -> bool {
         let _ = jobs;
         self.status() == Status::Failure
     }
 }
 
-/// Where neither status nor files are known: outside of steps, and of a job's `if`.
+/// The host for expressions that have no access to a status or to files, which means outside steps
+/// and a job's `if`.
 pub(crate) struct Nothing;
 
 impl World for Nothing {
@@ -84,8 +88,8 @@ impl World for Nothing {
     }
 }
 
-/// The named contexts of an evaluation. A name that was never set is no name:
-/// using it is an error, so set `Value::Null` or an empty object for what is empty.
+/// The named contexts available to an expression. Referring to a context that was never set is an
+/// error, so set an empty context to `Value::Null` or an empty object.
 #[derive(Clone, Debug, Default)]
 pub struct Contexts {
     named: Vec<(String, Value)>,
@@ -93,17 +97,16 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// No contexts.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// No contexts; `fromJSON` does not read again what these have.
+    /// Creates an empty set of contexts in which `fromJSON` uses the given cache.
     pub(crate) const fn with(documents: Documents) -> Self {
         Self { named: Vec::new(), documents: Some(documents) }
     }
 
-    /// Sets a context, replacing one of the same name (in any case).
+    /// Sets a context, replacing any existing context with that name. Names are case-insensitive.
     pub fn set(&mut self, name: &str, value: Value) {
         match self.named.iter_mut().find(|(known, _)| known.eq_ignore_ascii_case(name)) {
             Some((_, old)) => *old = value,
@@ -111,13 +114,13 @@ impl Contexts {
         }
     }
 
-    /// The context of this name, in any case.
+    /// Looks up a context by its case-insensitive name.
     pub fn get(&self, name: &str) -> Option<&Value> {
         let found = self.named.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value)
     }
 
-    /// One context for each member of a JSON object. `env` becomes case-sensitive.
+    /// Creates one context for each member of a JSON object. The keys of `env` are case-sensitive.
     pub fn from_json(object: &serde_json::Value) -> Self {
         let mut contexts = Self::new();
         for (name, value) in object.as_object().into_iter().flatten() {
@@ -127,18 +130,18 @@ impl Contexts {
     }
 }
 
-/// Bytes that one lone expression may take. GitHub's own bound.
+/// Memory limit in bytes for evaluating a standalone expression. GitHub uses the same limit.
 const EXPRESSION_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes that an expression in a pipeline may take, and bytes of the text it stands
-/// in. Ten times GitHub's bound of an output, and its own bound of a whole template.
+/// Limit in bytes for both the memory of an expression in a workflow and the interpolated string.
+/// This equals GitHub's limit for a whole template, and is ten times its limit for an output.
 const TEMPLATE_BYTES_MAX: usize = 10 << 20;
 
-/// Evaluates one expression, without `${{ }}` around it. An empty one is null.
+/// Evaluates one expression, given without `${{ }}`. An empty expression evaluates to null.
 ///
 /// # Errors
 ///
-/// Names the kind (lexing, parsing, evaluation) and the position.
+/// The error carries the failed phase (lexing, parsing or evaluation) and the position.
 pub fn evaluate(
     expression: &str,
     contexts: &Contexts,
@@ -175,12 +178,12 @@ fn evaluate_tree(
     evaluator.evaluate(tree).map_err(|error| error.within(expression, 0))
 }
 
-/// Evaluates a text with any number of `${{ }}`. Exactly one that is the whole text
-/// keeps its type; all else is a string.
+/// Evaluates a string that contains any number of `${{ }}` expressions. If the whole string is a
+/// single expression, the result keeps that expression's type. Otherwise the result is a string.
 ///
 /// # Errors
 ///
-/// As [`evaluate`].
+/// Same as [`evaluate`].
 pub fn interpolate(
     text: &str,
     contexts: &Contexts,
@@ -222,12 +225,12 @@ fn mixed_asks_for_status(text: &str, contexts: &Contexts) -> Result<bool, Expres
     Ok(false)
 }
 
-/// Evaluates an `if:`. `${{ }}` is optional; without a status function anywhere
-/// in it, `success()` is asked first; empty means `success()`.
+/// Evaluates an `if:` condition, in which `${{ }}` is optional. A condition without a status
+/// function is implicitly prefixed with `success() &&`. An empty condition means `success()`.
 ///
 /// # Errors
 ///
-/// As [`evaluate`].
+/// Same as [`evaluate`].
 pub fn condition(
     text: &str,
     contexts: &Contexts,
@@ -254,12 +257,12 @@ pub fn condition(
     value().map_err(|error: ExpressionError| error.within(source, start))
 }
 
-/// Evaluates an entry of an `env:` or `with:`, whose name may hold expressions as well.
-/// `${{ insert }}` stands for the members of its value: none, one or many.
+/// Evaluates one entry of `env:` or `with:`, including any expressions in its name. The name
+/// `${{ insert }}` expands to all members of the value.
 ///
 /// # Errors
 ///
-/// As [`evaluate`]; and where what is to be inserted is no object.
+/// Same as [`evaluate`]. Also fails if the value of `${{ insert }}` is not an object.
 pub fn entries(
     name: &str,
     text: &str,
@@ -278,12 +281,12 @@ pub fn entries(
     Ok(object.entries().map(|(name, value)| (name.to_owned(), value.to_text())).collect())
 }
 
-/// Evaluates a `pre-if:` or `post-if:` of an action. Unlike [`condition`] it implies
-/// nothing: without a status function it holds after failures too, and empty means always.
+/// Evaluates an action's `pre-if:` or `post-if:`. Unlike [`condition`], this adds no implicit
+/// `success()`, so the condition can be true after a failure. An empty condition is always true.
 ///
 /// # Errors
 ///
-/// As [`evaluate`].
+/// Same as [`evaluate`].
 pub fn stage_condition(
     text: &str,
     contexts: &Contexts,

@@ -1,14 +1,13 @@
-//! Numbers from text and to text.
+//! Formats and parses numbers the way GitHub's runner does.
 
-/// Significant digits of a number as text: what .NET calls `G15`, which is what
-/// GitHub's runner prints.
+/// Significant digits in a formatted number. GitHub's runner uses the .NET format `G15`.
 const SIGNIFICANT_DIGITS: i32 = 15;
 
-/// Powers of ten below this are written with an exponent.
+/// Numbers with a smaller decimal exponent are formatted in scientific notation.
 const FIXED_EXPONENT_MIN: i32 = -4;
 
-/// The number as text: at most 15 significant digits, no trailing zeros, an
-/// exponent from 1E+15 and below 0.0001. Negative zero is `0`.
+/// Formats a number with at most 15 significant digits and no trailing zeros. Magnitudes of at
+/// least 1E+15 or below 0.0001 use scientific notation. Negative zero is formatted as `0`.
 pub(super) fn to_text(number: f64) -> String {
     if number.is_nan() {
         return "NaN".to_owned();
@@ -19,7 +18,7 @@ pub(super) fn to_text(number: f64) -> String {
     if number == 0.0 {
         return "0".to_owned();
     }
-    // `d.dddde±x`, correctly rounded to the digits that are kept.
+    // Let the standard formatter round to 15 significant digits, in the form `d.dddde±x`.
     let scientific = format!("{:.14e}", number.abs());
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
@@ -36,7 +35,7 @@ pub(super) fn to_text(number: f64) -> String {
     }
 }
 
-/// `digits`, the first of which stands for 10^`exponent`, without an exponent.
+/// Formats `digits` in fixed-point notation. The first digit has the place value 10^`exponent`.
 fn fixed(digits: &str, exponent: i32) -> String {
     let zeros = |count: i32| "0".repeat(usize::try_from(count).unwrap_or(0));
     if exponent < 0 {
@@ -50,9 +49,8 @@ fn fixed(digits: &str, exponent: i32) -> String {
     format!("{whole}.{fraction}")
 }
 
-/// The number that a text stands for, as JavaScript's `Number` reads it: space
-/// around it is ignored, empty is 0, `0x` and `0o` (without a sign) are understood,
-/// anything else is NaN.
+/// Parses a number like JavaScript's `Number`. Surrounding whitespace is ignored, an empty string
+/// is 0, and unsigned `0x` and `0o` prefixes are accepted. Invalid input yields NaN.
 pub(super) fn from_text(text: &str) -> f64 {
     let text = text.trim();
     match text {
@@ -80,8 +78,9 @@ fn radix(digits: &str, radix: u32) -> f64 {
         .unwrap_or(f64::NAN)
 }
 
-/// Keeps `inf` and `nan` from Rust's parser, which otherwise takes just what is wanted:
-/// `[+-] digits [. digits] [e [+-] digits]`, digits on at least one side of the point.
+/// Filters out `inf` and `nan`, which Rust's float parser would accept. Apart from those, Rust
+/// accepts exactly the required syntax: `[+-] digits [. digits] [e [+-] digits]`, with digits on at
+/// least one side of the point.
 fn may_be_decimal(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte))
 }

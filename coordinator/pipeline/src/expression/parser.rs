@@ -1,12 +1,14 @@
-//! From tokens to a tree. Binds from loosest to tightest: `||`, `&&`, `== !=`,
-//! `< <= > >=`, `!`, then index, property and call.
+//! Parses an expression's tokens into a syntax tree.
+//!
+//! Operator precedence, from lowest to highest: `||`, `&&`, `== !=`, `< <= > >=`, `!`, and finally
+//! indexing, property access and calls.
 
 use super::error::{ErrorKind, ExpressionError};
 use super::function::{Function, Functions};
 use super::lexer::{Comparison, Symbol, Token, TokenKind, lex};
 use super::value::Value;
 
-/// Deepest tree, in nodes, and deepest nesting, in brackets. What GitHub accepts.
+/// Maximum depth of the syntax tree and of nested brackets, as on GitHub.
 pub(super) const DEPTH_MAX: usize = 50;
 
 #[derive(Clone, Debug)]
@@ -16,12 +18,12 @@ pub(crate) enum Expr {
         name: String,
         position: usize,
     },
-    /// `of[index]`, and `of.name`, whose index is a string.
+    /// `of[index]`, or `of.name` with the name as a string index.
     Index {
         of: Box<Expr>,
         index: Box<Expr>,
     },
-    /// `of[*]` and `of.*`.
+    /// `of[*]` or `of.*`.
     Filter {
         of: Box<Expr>,
     },
@@ -39,13 +41,13 @@ pub(crate) enum Expr {
     },
 }
 
-/// Which names an expression may use.
+/// The contexts and functions that an expression may use.
 pub(crate) struct Scope<'a> {
     pub(crate) is_context: &'a dyn Fn(&str) -> bool,
     pub(crate) functions: Functions,
 }
 
-/// Parses an expression; `None` for one without any token.
+/// Parses an expression. Returns `None` if the expression is blank.
 pub(crate) fn parse(expression: &str, scope: &Scope<'_>) -> Result<Option<Expr>, ExpressionError> {
     let parse = || {
         let tokens = lex(expression)?;
@@ -65,12 +67,12 @@ pub(crate) fn parse(expression: &str, scope: &Scope<'_>) -> Result<Option<Expr>,
 struct Parser<'a> {
     tokens: &'a [Token],
     at: usize,
-    /// Of what is being parsed, so that no input exhausts the stack.
+    /// Current recursion depth, which is limited to prevent stack overflow.
     depth: usize,
     scope: &'a Scope<'a>,
 }
 
-/// A tree and its depth.
+/// A parsed syntax tree and its depth.
 type Parsed = Result<(Expr, usize), ExpressionError>;
 
 impl Parser<'_> {
@@ -82,7 +84,7 @@ impl Parser<'_> {
         self.chain(Symbol::And, Self::equality)
     }
 
-    /// Operands joined by `&&` or `||`: one node, however many.
+    /// Parses any number of operands joined by `&&` or `||` into a single node.
     fn chain(&mut self, symbol: Symbol, operand: fn(&mut Self) -> Parsed) -> Parsed {
         let (first, mut depth) = operand(self)?;
         if self.peek_symbol() != Some(symbol) {
@@ -128,7 +130,7 @@ impl Parser<'_> {
         self.deeper(Expr::Not(Box::new(tree)), depth)
     }
 
-    /// A primary, and the properties, indexes and filters behind it.
+    /// Parses a primary expression followed by any property accesses, indexes and filters.
     fn access(&mut self) -> Parsed {
         let (mut tree, mut depth, indexable) = self.primary()?;
         if !indexable {
@@ -175,7 +177,7 @@ impl Parser<'_> {
         Ok((tree, depth))
     }
 
-    /// The tree, its depth, and whether it can be indexed.
+    /// Parses a primary expression. Returns the tree, its depth, and whether it can be indexed.
     fn primary(&mut self) -> Result<(Expr, usize, bool), ExpressionError> {
         let Some(token) = self.tokens.get(self.at) else {
             return Err(self.unexpected());
@@ -236,7 +238,7 @@ impl Parser<'_> {
         self.deeper(Expr::Call { function, arguments }, depth)
     }
 
-    /// Parses one level further down.
+    /// Runs `parse` one nesting level deeper, enforcing `DEPTH_MAX`.
     fn nested(&mut self, parse: impl FnOnce(&mut Self) -> Parsed) -> Parsed {
         if self.depth == DEPTH_MAX {
             return Err(self.too_deep());
@@ -247,7 +249,8 @@ impl Parser<'_> {
         parsed
     }
 
-    /// A node over children of this depth.
+    /// Pairs `tree` with its depth, which is one more than its children's `depth`. Enforces
+    /// `DEPTH_MAX`.
     fn deeper(&self, tree: Expr, depth: usize) -> Parsed {
         if depth >= DEPTH_MAX { Err(self.too_deep()) } else { Ok((tree, depth + 1)) }
     }
@@ -269,7 +272,8 @@ impl Parser<'_> {
         if self.take(symbol) { Ok(()) } else { Err(self.unexpected()) }
     }
 
-    /// Names the next token, or else the last one, after which something is missing.
+    /// Builds an error for the next token. At the end of the input, the error points at the last
+    /// token.
     fn unexpected(&self) -> ExpressionError {
         match (self.tokens.get(self.at), self.tokens.last()) {
             (Some(next), _) => error("Unexpected symbol", next),
@@ -313,7 +317,8 @@ impl Expr {
         }
     }
 
-    /// Whether it asks for the status anywhere. In a string does not count.
+    /// Whether the expression calls a status function. A function name inside a string literal does
+    /// not count.
     pub(crate) fn asks_for_status(&self) -> bool {
         let mut found = false;
         self.visit(&mut |node| {

@@ -1,41 +1,40 @@
-//! Text with `${{ }}` in it.
+//! Splits strings into literal text and `${{ }}` expressions.
 
 use super::error::{ErrorKind, ExpressionError};
 
-/// Error messages for which the parser has a hint.
+/// The workflow parser adds a hint to this error message and to `EMPTY`.
 pub(crate) const UNCLOSED: &str = "`${{` has no closing `}}`";
 pub(crate) const EMPTY: &str = "nothing between `${{` and `}}`";
 
-/// A piece of a text.
+/// A segment of a template string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Piece<'a> {
     Text(&'a str),
-    /// What stands between `${{` and `}}`; `start` is its offset in the text, in characters.
+    /// The source between `${{` and `}}`. `start` is its character offset in the template.
     Expression {
         source: &'a str,
         start: usize,
     },
 }
 
-/// Whether the text holds an expression.
 pub(crate) fn has_expression(text: &str) -> bool {
     text.contains("${{")
 }
 
-/// The key that stands for the members of its value.
+/// A mapping key that is replaced by the members of its value.
 pub(crate) const INSERT: &str = "${{ insert }}";
 
-/// Whether the key is [`INSERT`], in whatever spacing.
+/// Whether `key` is [`INSERT`], ignoring whitespace.
 pub(crate) fn is_insert(key: &str) -> bool {
     let inner = key.trim().strip_prefix("${{").and_then(|rest| rest.strip_suffix("}}"));
     inner.is_some_and(|inner| inner.trim() == "insert")
 }
 
-/// Cuts a text at its expressions. Empty pieces of text are left out.
+/// Splits a template into literal text and expressions, omitting empty text segments.
 ///
 /// # Errors
 ///
-/// An expression has no `}}`, or nothing in it.
+/// Fails if an expression is empty or has no closing `}}`.
 pub(crate) fn pieces(text: &str) -> Result<Vec<Piece<'_>>, ExpressionError> {
     let mut pieces = Vec::new();
     let (mut rest, mut before) = (text, 0);
@@ -62,13 +61,13 @@ pub(crate) fn pieces(text: &str) -> Result<Vec<Piece<'_>>, ExpressionError> {
     Ok(pieces)
 }
 
-/// Whether the text is one expression and nothing else, or too broken to tell.
+/// Whether `text` consists of exactly one expression. Also true if `text` is malformed.
 pub(crate) fn may_be_lone(text: &str) -> bool {
     matches!(pieces(text).as_deref(), Ok([Piece::Expression { .. }]) | Err(_))
 }
 
-/// Where `}}` is that no string holds. A doubled quote closes and opens again,
-/// which comes to the same.
+/// Finds the first `}}` outside a string literal. An escaped quote (`''`) toggles the state twice,
+/// so it needs no special handling.
 fn end_of_expression(body: &str) -> Option<usize> {
     let mut in_string = false;
     for (at, byte) in body.bytes().enumerate() {
@@ -81,11 +80,11 @@ fn end_of_expression(body: &str) -> Option<usize> {
     None
 }
 
-/// What an `if:` says: the expression in it, where it starts, and whether it is
-/// text mixed with expressions, which is always a string and so hardly ever meant.
+/// The form of an `if:` condition. `Mixed` combines text with expressions. Such a condition always
+/// evaluates to a string, so it is almost always a mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConditionText<'a> {
-    /// Nothing: `success()`.
+    /// A blank condition, which means `success()`.
     Empty,
     Expression {
         source: &'a str,
@@ -94,7 +93,7 @@ pub(crate) enum ConditionText<'a> {
     Mixed,
 }
 
-/// Reads the text of an `if:`.
+/// Classifies the text of an `if:` condition.
 pub(crate) fn condition_text(text: &str) -> Result<ConditionText<'_>, ExpressionError> {
     let trimmed = text.trim();
     if trimmed.is_empty() {
@@ -104,7 +103,7 @@ pub(crate) fn condition_text(text: &str) -> Result<ConditionText<'_>, Expression
         let leading = text.chars().take_while(|c| c.is_whitespace()).count();
         return Ok(ConditionText::Expression { source: trimmed, start: leading });
     }
-    // Not trimmed: a line's end after `}}`, as behind `if: |`, is text as well.
+    // Use the untrimmed text. A newline after `}}`, as produced by `if: |`, counts as literal text.
     match pieces(text)?.as_slice() {
         // GitHub's runner 2.324.0 unwraps a lone string literal and evaluates its text as the
         // condition, so `${{ '1 == 2' }}` is false.

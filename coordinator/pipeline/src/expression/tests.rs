@@ -1,5 +1,5 @@
-//! The language as tables: an expression and its value, or what is wrong with it.
-//! The large corpus is in `tests/expression_corpus.rs`.
+//! Table-driven and property tests of expression evaluation: operators, functions, errors and
+//! limits. The `expression_corpus` integration test covers a much larger set of expressions.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -164,7 +164,7 @@ fn a_condition_without_a_status_function_asks_for_success_first() {
         ("false && always()", false, false, false),
         ("${{ always() }} and more", true, true, true),
         ("${{ false }} and more", true, false, false),
-        // As behind `if: |`: the line's end is text.
+        // A trailing newline, as produced by `if: |`, counts as literal text.
         ("${{ false }}\n", true, false, false),
         ("false\n", false, false, false),
     ] {
@@ -173,7 +173,7 @@ fn a_condition_without_a_status_function_asks_for_success_first() {
             (outcome(Status::Success), outcome(Status::Failure), outcome(Status::Cancelled));
         assert_eq!(found, (success, failure, cancelled), "{text}");
     }
-    // What is not asked for is not evaluated.
+    // The condition is not evaluated if the implicit `success()` is false.
     assert!(!condition("fromJSON('bad')", &contexts(), &Told(Status::Failure)).unwrap());
     condition("fromJSON('bad')", &contexts(), &Told(Status::Success)).unwrap_err();
 }
@@ -220,7 +220,8 @@ const TOKENS: &[&str] = &[
     "toJSON", "fromJSON", "contains", "case", "success", "'{0}'", "'['",
 ];
 
-/// Each expression and its value: strings in quotes, arrays and objects by kind.
+/// Checks that each expression evaluates to the expected value. Expected strings are quoted, and
+/// arrays and objects are given by type name.
 fn check(table: &[(&str, &str)]) {
     for (expression, wanted) in table {
         match evaluate(expression, &contexts(), &Told(Status::Success)) {
@@ -252,7 +253,7 @@ fn contexts() -> Contexts {
     }))
 }
 
-/// A world of this status, whose files hash to their patterns.
+/// A host with a fixed status, whose `hashFiles` echoes its patterns.
 struct Told(Status);
 
 impl World for Told {

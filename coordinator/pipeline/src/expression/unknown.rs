@@ -7,8 +7,8 @@ use super::{Contexts, TEMPLATE_BYTES_MAX, World, evaluate_tree, parse};
 
 /// Whether a false condition could be true if the values at the `unknown` paths were different.
 ///
-/// A path is a context or one of its members, such as `inputs` or `github.actor`. Each operand of
-/// `&&`, `||` and `!` that reads an unknown value is assumed to be able to go either way.
+/// A path is a context or one of its members, such as `inputs` or `github.actor`. An operand of
+/// `&&`, `||` or `!` that reads an unknown value may be either true or false.
 pub(crate) fn could_hold(
     text: &str,
     contexts: &Contexts,
@@ -29,7 +29,7 @@ pub(crate) fn could_hold(
     (tree.asks_for_status() || world.success(&[])) && truth(&tree, &operand) != Some(false)
 }
 
-/// Three-valued logic, in which `None` is unknown.
+/// Evaluates `node` in three-valued logic, where `None` means unknown.
 fn truth(node: &Expr, operand: &dyn Fn(&Expr) -> Option<bool>) -> Option<bool> {
     let (nodes, deciding) = match node {
         Expr::Not(of) => return truth(of, operand).map(|it| !it),

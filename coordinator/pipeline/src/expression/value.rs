@@ -1,11 +1,11 @@
-//! Values of the expression language.
+//! Values of the expression language, with GitHub's rules for conversion and comparison.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A value. Cheap to clone; arrays and objects are equal only to themselves.
+/// A value in an expression. Cloning is cheap. Arrays and objects are compared by identity.
 #[derive(Clone, Debug)]
 pub enum Value {
     Null,
@@ -16,45 +16,44 @@ pub enum Value {
     Object(Arc<Object>),
 }
 
-/// An array.
 #[derive(Clone, Debug, Default)]
 pub struct Array {
     pub(crate) items: Vec<Value>,
-    /// Came of `.*`: an index selects in every item instead of among them.
+    /// True if the array was produced by `.*`. Indexing such an array indexes each of its items.
     pub(crate) filtered: bool,
 }
 
 impl Array {
-    /// The items in order.
     pub fn items(&self) -> &[Value] {
         &self.items
     }
 }
 
-/// So many keys are looked through sooner than an index of them is made. The `github` context has fewer.
+/// Objects with at most this many keys are searched linearly, which is faster than building an
+/// index. The `github` context stays below this size.
 const UNINDEXED_MAX: usize = 64;
 
-/// An object. Keeps the order of its keys; looks them up in any case unless it is case-sensitive.
+/// An object that preserves key order. Lookups are case-insensitive by default.
 #[derive(Clone, Debug, Default)]
 pub struct Object {
     entries: Vec<(Arc<str>, Value)>,
-    /// From the key as it is compared to its position, beyond [`UNINDEXED_MAX`] keys. Copies share it.
+    /// Maps case-folded keys to positions in `entries`. Built only for more than [`UNINDEXED_MAX`]
+    /// keys, and shared between clones.
     index: Option<Arc<BTreeMap<String, usize>>>,
     case_sensitive: bool,
 }
 
 impl Object {
-    /// An empty object.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty object whose keys differ by case: `env`.
+    /// Creates an empty object with case-sensitive keys, as `env` requires.
     pub fn case_sensitive() -> Self {
         Self { case_sensitive: true, ..Self::default() }
     }
 
-    /// Sets a key; one that is there keeps its place and its spelling.
+    /// Sets a key's value. An existing key keeps its position and its spelling.
     pub fn insert(&mut self, key: &str, value: Value) {
         if let Some(at) = self.position(key) {
             self.entries[at].1 = value;
@@ -71,7 +70,6 @@ impl Object {
         }
     }
 
-    /// The value of a key.
     pub fn get(&self, key: &str) -> Option<&Value> {
         self.position(key).map(|at| &self.entries[at].1)
     }
@@ -81,7 +79,7 @@ impl Object {
         match &self.index {
             Some(index) => index.get(&*self.fold(key)).copied(),
             None if self.case_sensitive => keys.position(|known| known == key),
-            // Nothing else folds to ASCII.
+            // An ASCII comparison is enough, because no non-ASCII character folds to ASCII.
             None if key.is_ascii() => keys.position(|known| known.eq_ignore_ascii_case(key)),
             None => {
                 let key = self.fold(key);
@@ -90,22 +88,21 @@ impl Object {
         }
     }
 
-    /// Keys and values in order.
+    /// Iterates over the keys and values in insertion order.
     pub fn entries(&self) -> impl Iterator<Item = (&str, &Value)> {
         self.entries.iter().map(|(key, value)| (&**key, value))
     }
 
-    /// How many keys.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// ASCII ends in lower case, as most keys are written: those need no copy.
+    /// Normalizes a key for lookup. ASCII is folded to lowercase, because most keys are already
+    /// lowercase and then need no allocation.
     fn fold<'k>(&self, key: &'k str) -> Cow<'k, str> {
         let stays =
             self.case_sensitive || key.bytes().all(|it| it.is_ascii() && !it.is_ascii_uppercase());
@@ -121,19 +118,19 @@ impl<K: AsRef<str>> FromIterator<(K, Value)> for Object {
     }
 }
 
-/// Upper case, character by character, as .NET's ordinal comparison without case
-/// does: characters whose upper case is longer stay as they are.
+/// Converts to uppercase one character at a time, like .NET's `OrdinalIgnoreCase`. A character is
+/// left unchanged if its uppercase form has several characters.
 pub(crate) fn fold_case(text: &str) -> String {
     if text.is_ascii() { text.to_ascii_uppercase() } else { text.chars().map(fold_char).collect() }
 }
 
-/// The upper case of a character where that is one character, and not ASCII for
-/// what is not.
+/// Returns the uppercase form of `c` if that form is a single character. Never maps a non-ASCII
+/// character to ASCII.
 fn fold_char(c: char) -> char {
     if c.is_ascii() {
         return c.to_ascii_uppercase();
     }
-    // .NET keeps the dotless i and the long s apart from the Latin letters.
+    // .NET does not fold the dotless i and the long s to `I` and `S`.
     if matches!(c, 'ı' | 'ſ') {
         return c;
     }
@@ -145,7 +142,7 @@ fn fold_char(c: char) -> char {
 }
 
 impl Value {
-    /// A copy whose arrays and objects are equal to no others.
+    /// Copies the value recursively, so that every array and object in the copy has a new identity.
     pub(super) fn apart(&self) -> Self {
         match self {
             Self::Array(array) => {
@@ -161,27 +158,24 @@ impl Value {
         }
     }
 
-    /// The value of this text.
     pub fn string(text: impl Into<Arc<str>>) -> Self {
         Self::String(text.into())
     }
 
-    /// An array of these items.
     pub fn array(items: Vec<Self>) -> Self {
         Self::Array(Arc::new(Array { items, filtered: false }))
     }
 
-    /// An object.
     pub fn object(object: Object) -> Self {
         Self::Object(Arc::new(object))
     }
 
-    /// An object of strings.
+    /// Creates an object whose values are all strings.
     pub fn strings<K: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (K, V)>) -> Self {
         Self::object(pairs.into_iter().map(|(key, it)| (key, Self::string(it.as_ref()))).collect())
     }
 
-    /// The kind's name in JSON: Null, Boolean, Number, String, Array, Object.
+    /// The name of the value's type, as used in JSON output.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Null => "Null",
@@ -193,12 +187,13 @@ impl Value {
         }
     }
 
-    /// Reads a JSON value; keys of objects compare in any case.
+    /// Converts a JSON value. The keys of its objects become case-insensitive.
     pub fn from_json(value: &serde_json::Value) -> Self {
         Self::read_json(value, false)
     }
 
-    /// `case_sensitive`: its outermost object is, as `env`.
+    /// Converts a JSON value. `case_sensitive` applies only to the outermost object, and is used
+    /// for `env`.
     pub(super) fn read_json(value: &serde_json::Value, case_sensitive: bool) -> Self {
         match value {
             serde_json::Value::Null => Self::Null,
@@ -219,8 +214,8 @@ impl Value {
         }
     }
 
-    /// The value as JSON. Whole numbers are written as integers; what JSON has no
-    /// number for (`NaN`, `Infinity`) becomes its name.
+    /// Converts the value to JSON. Whole numbers become integers. `NaN` and `Infinity` become
+    /// strings, because JSON cannot represent them.
     pub fn to_json(&self) -> serde_json::Value {
         match self {
             Self::Null => serde_json::Value::Null,
@@ -234,7 +229,8 @@ impl Value {
         }
     }
 
-    /// The value as `toJSON` writes it: two spaces a level, numbers as text has them.
+    /// Formats the value as `toJSON` does, with two-space indentation and the same number format as
+    /// `to_text`.
     pub fn to_pretty_json(&self) -> String {
         let mut out = String::new();
         self.write_pretty_json(&mut out, 0);
@@ -275,7 +271,7 @@ impl Value {
         }
     }
 
-    /// Neither null, false, 0, NaN nor the empty string.
+    /// False for null, `false`, 0, NaN and the empty string. True for all other values.
     pub fn is_truthy(&self) -> bool {
         match self {
             Self::Null => false,
@@ -286,12 +282,12 @@ impl Value {
         }
     }
 
-    /// Not an array or object.
+    /// Whether the value is neither an array nor an object.
     pub(crate) const fn is_primitive(&self) -> bool {
         !matches!(self, Self::Array(_) | Self::Object(_))
     }
 
-    /// The value as a number, NaN where it is none.
+    /// Coerces the value to a number. Returns NaN if the value is not numeric.
     pub(crate) fn to_number(&self) -> f64 {
         match self {
             Self::Null => 0.0,
@@ -302,7 +298,7 @@ impl Value {
         }
     }
 
-    /// The value as text, as `${{ }}` puts it into a string.
+    /// Coerces the value to a string, as `${{ }}` interpolation does.
     pub fn to_text(&self) -> String {
         match self {
             Self::Null => String::new(),
@@ -315,8 +311,8 @@ impl Value {
     }
 }
 
-/// `==`: like kinds compare, others as numbers; strings in any case; arrays and
-/// objects are equal only to themselves.
+/// Implements `==`. Values of different types are compared as numbers. Strings are compared
+/// case-insensitively, and arrays and objects by identity.
 pub(crate) fn loosely_equal(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Null, Value::Null) => true,
@@ -326,7 +322,7 @@ pub(crate) fn loosely_equal(left: &Value, right: &Value) -> bool {
     }
 }
 
-/// How two primitives are ordered; none for NaN, null and null, arrays and objects.
+/// Orders two primitive values. Returns `None` for NaN, for two nulls, and for arrays and objects.
 pub(super) fn order(left: &Value, right: &Value) -> Option<Ordering> {
     match (left, right) {
         (Value::Null, Value::Null) => None,
@@ -339,7 +335,7 @@ pub(super) fn order(left: &Value, right: &Value) -> Option<Ordering> {
     }
 }
 
-/// By UTF-16 units in upper case, as .NET's `OrdinalIgnoreCase`.
+/// Compares uppercased UTF-16 code units, like .NET's `OrdinalIgnoreCase`.
 fn order_text(left: &str, right: &str) -> Ordering {
     fold_case(left).encode_utf16().cmp(fold_case(right).encode_utf16())
 }
@@ -348,7 +344,8 @@ fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Largest whole number that a float holds exactly, and so one written as an integer.
+/// 2^53, up to which an `f64` represents every integer exactly. Whole numbers up to this size are
+/// written as JSON integers.
 const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
 
 #[allow(clippy::cast_possible_truncation, reason = "whole and in range")]

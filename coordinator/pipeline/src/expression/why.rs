@@ -1,4 +1,4 @@
-//! Why a condition is false, for whoever wonders that a job did not run.
+//! Explains why a condition is false, so that users can see why a job was skipped.
 
 use std::cell::Cell;
 
@@ -8,16 +8,19 @@ use super::parser::Expr;
 use super::template::{self, ConditionText};
 use super::{Contexts, TEMPLATE_BYTES_MAX, Value, World, evaluate_tree, parse};
 
-/// Most values that are told, and how much of each and of its name, bytes.
+/// Maximum number of values in an explanation. Each value and each name is truncated to
+/// `VALUE_BYTES_MAX` bytes.
 const VALUES_MAX: usize = 3;
 const VALUE_BYTES_MAX: usize = 60;
 
-/// Most parts of a condition that are evaluated again for it, and how deep they may lie: each may take as long as the whole.
+/// Maximum number of subexpressions that an explanation evaluates again. `DEPTH_MAX` limits their
+/// depth. Both limits are needed because each subexpression may cost as much as the whole
+/// condition.
 const LOOKS_MAX: u32 = 24;
 const DEPTH_MAX: u32 = 4;
 
-/// Of a condition that is false: the values by which it is, each as in "`github.ref` is `refs/heads/topic`".
-/// None: it was not asked, for `success()`, which it implies, is false.
+/// Describes the values that made a condition false, such as "`github.ref` is `refs/heads/topic`".
+/// Returns `None` if the condition was never evaluated because the implicit `success()` was false.
 pub(crate) fn why_false(text: &str, contexts: &Contexts, world: &dyn World) -> Option<Vec<String>> {
     let (source, tree) = match template::condition_text(text) {
         Ok(ConditionText::Expression { source, .. }) => (source, parse(source, contexts).ok()),
@@ -37,13 +40,15 @@ pub(crate) fn why_false(text: &str, contexts: &Contexts, world: &dyn World) -> O
     Some(told)
 }
 
-/// What a condition wants to know of a value. No more is told of a text: it may be somebody's password.
+/// How a condition tests a value. An explanation reveals no more of a string than the test needs,
+/// because the string may be a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Asked {
     WhetherEmpty,
-    /// Whether it is a word that stands in the workflow: so it is one of a choice.
+    /// The value is compared with a literal in the workflow, which suggests that it is one of a
+    /// fixed set of choices.
     WhetherWord,
-    /// Anything else, which is told of the forge's own texts.
+    /// Any other test. The string is revealed only if it comes from the forge or is a job's result.
     More,
 }
 
@@ -82,7 +87,7 @@ fn tell(
             below(right, asked(left));
         }
         Expr::Call { arguments, .. } => arguments.iter().for_each(|node| below(node, Asked::More)),
-        // The first one that decides, or else all of them did.
+        // Explain the first operand that short-circuits the result, or all operands if none does.
         Expr::All(nodes) | Expr::Any(nodes) => {
             let decides = matches!(node, Expr::Any(_));
             let first =
@@ -93,7 +98,8 @@ fn tell(
     }
 }
 
-/// `github.event.commits.*.id`; none where something of it is computed.
+/// Returns the dotted path that `node` reads, such as `github.event.commits.*.id`. Returns `None`
+/// if part of the path is computed.
 pub(super) fn name(node: &Expr) -> Option<String> {
     match node {
         Expr::Context { name, .. } => Some(name.clone()),
@@ -116,7 +122,8 @@ fn shown(value: &Value, shows: bool) -> String {
         }
         Value::Array(_) => return "an array".to_owned(),
         Value::String(text) if text.is_empty() => return "empty".to_owned(),
-        // As it is not the same as `true`, and is true even where it says `false`.
+        // Spell out the type, because the string `true` does not equal the boolean, and the string
+        // `false` is truthy.
         Value::String(text) if matches!(&**text, "true" | "false") => {
             return format!("the string `{text}`");
         }

@@ -1,4 +1,4 @@
-//! `action.yml`.
+//! Parses and validates `action.yml` files.
 
 use super::names::Names;
 use super::reader::{Fields, Reader};
@@ -9,32 +9,33 @@ use crate::Diagnostic;
 use crate::job::Text;
 use crate::metadata::{Action, ActionImage, ActionInput, Runs, Stages};
 
-/// What an action has at least.
+/// Hint that describes the minimum content of an action.
 const SHAPE: &str =
     "an action requires at least `runs`, as in `runs: {using: node24, main: index.js}`";
 
-/// What runs JavaScript actions. All of them run on the one node that the agent has.
+/// The `using` values for JavaScript actions. They all run on the agent's single Node.js
+/// installation.
 const NODES: &[&str] = &["node12", "node16", "node20", "node24"];
 
 /// Parses and validates an `action.yml`.
 ///
 /// # Errors
 ///
-/// What is wrong, in the order of the file: the action cannot run.
+/// Returns the errors in file order.
 pub fn parse_action(file: &str, text: &[u8]) -> Result<Action, Vec<Diagnostic>> {
     read(file, text, |_, _| ()).map(|(action, _)| action)
 }
 
-/// The warnings of an `action.yml`, for who wrote it.
+/// Validates an `action.yml` and returns the warnings for its author.
 ///
 /// # Errors
 ///
-/// As [`parse_action`].
+/// Same as [`parse_action`].
 pub fn check_action(file: &str, text: &[u8]) -> Result<Vec<Diagnostic>, Vec<Diagnostic>> {
     read(file, text, check_references).map(|(_, warnings)| warnings)
 }
 
-/// Warns of inputs and steps that it names and does not have.
+/// Warns about expressions that refer to undefined inputs or steps.
 fn check_references(reader: &mut Reader<'_>, action: &Action) {
     let inputs = Vec::from_iter(action.inputs.iter().map(|input| input.name.as_str()));
     for (place, name) in lint::unknown(reader, 0, "inputs", &inputs) {
@@ -69,7 +70,7 @@ fn read(
 
 fn action(reader: &mut Reader<'_>, root: &Node) -> Option<Action> {
     reader.mapping(root, "an action")?;
-    // What else an action says is for catalogues.
+    // Other top-level keys are ignored, because only marketplace listings use them.
     let get = |name: &str| root.member(name);
     let Some(runs) = get("runs") else {
         reader.error_with(root.place, "`runs` is missing", SHAPE);
@@ -83,7 +84,7 @@ fn action(reader: &mut Reader<'_>, root: &Node) -> Option<Action> {
     })
 }
 
-/// GitHub's runner evaluates what it finds there, without any context.
+/// Warns about `${{ }}` in a `description`, which GitHub's runner evaluates without any contexts.
 fn description(reader: &mut Reader<'_>, of: &Node) {
     let said = of.member("description");
     if let Some(node) = said.filter(|node| node.text().is_some_and(|text| text.contains("${{"))) {
@@ -107,7 +108,7 @@ fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
             let what = format!("input `{}`", input.name);
             let Some(entries) = reader.mapping(value, &what) else { continue };
             description(reader, value);
-            // As the runner does, which looks for these in any case.
+            // Match these keys case-insensitively, as GitHub's runner does.
             let get = |name: &str| {
                 let is_it =
                     |key: &Node| key.text().is_some_and(|key| key.eq_ignore_ascii_case(name));
@@ -209,7 +210,7 @@ fn docker_runs(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
     Some(Runs::Docker(image, Stages { main, ..stages(reader, &fields, STAGES) }))
 }
 
-/// What an action does besides its main work. `names`: of its first and its last stage.
+/// Parses an action's pre and post stages. `names` holds the keys of those two stages.
 fn stages(reader: &mut Reader<'_>, fields: &Fields<'_>, names: [&str; 2]) -> Stages {
     let [pre, post] = names.map(|name| {
         let node = fields.get(name)?;

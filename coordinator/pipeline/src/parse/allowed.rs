@@ -1,8 +1,9 @@
-//! Which contexts and functions each key may use: the table of the pinned dialect.
+//! The contexts and functions that expressions may use under each workflow key, as of the pinned
+//! dialect.
 
 use crate::expression::function::{Functions, StatusFunctions};
 
-/// What the expressions of a key may use.
+/// The contexts and functions available to the expressions under one key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Allowed {
     pub(super) contexts: &'static [&'static str],
@@ -16,48 +17,48 @@ const fn plain(contexts: &'static [&'static str]) -> Allowed {
     Allowed { contexts, functions: PLAIN }
 }
 
-/// `run-name`, `concurrency` of the workflow.
+/// For a workflow's `run-name` and `concurrency`.
 pub(super) const WORKFLOW: Allowed = plain(&["github", "inputs", "vars"]);
-/// `env` of the workflow.
+/// For a workflow's `env`.
 pub(super) const WORKFLOW_ENV: Allowed = plain(&["github", "inputs", "vars", "secrets"]);
-/// `if` of a job. Evaluated before the matrix.
+/// For a job's `if`, which is evaluated before the matrix is expanded.
 pub(super) const JOB_IF: Allowed = Allowed {
     contexts: &["github", "inputs", "vars", "needs"],
     functions: Functions { hash_files: false, status: StatusFunctions::Job },
 };
-/// `strategy`.
+/// For a job's `strategy`.
 pub(super) const STRATEGY: Allowed = plain(&["github", "inputs", "vars", "needs"]);
-/// `runs-on`, `name`, `timeout-minutes`, `continue-on-error`, `concurrency` of a job.
+/// For a job's `runs-on`, `name`, `timeout-minutes`, `continue-on-error` and `concurrency`.
 pub(super) const JOB: Allowed = plain(&["github", "inputs", "vars", "needs", "strategy", "matrix"]);
-/// `env` of a job.
+/// For a job's `env`.
 pub(super) const JOB_ENV: Allowed =
     plain(&["github", "inputs", "vars", "needs", "strategy", "matrix", "secrets"]);
-/// `credentials` of a container.
+/// For a container's `credentials`.
 pub(super) const CREDENTIALS: Allowed =
     plain(&["github", "inputs", "vars", "needs", "strategy", "matrix", "secrets", "env"]);
-/// `env` of a container.
+/// For a container's `env`.
 pub(super) const CONTAINER_ENV: Allowed = plain(STEP_CONTEXTS);
-/// `defaults.run` of a job.
+/// For a job's `defaults.run`.
 pub(super) const JOB_DEFAULTS: Allowed =
     plain(&["github", "inputs", "vars", "strategy", "matrix", "needs", "env"]);
-/// `url` of an environment.
+/// For an environment's `url`.
 pub(super) const URL: Allowed = plain(&[
     "github", "inputs", "vars", "needs", "strategy", "matrix", "steps", "job", "runner", "env",
 ]);
-/// `outputs` of a job.
+/// For a job's `outputs`.
 pub(super) const OUTPUTS: Allowed = plain(STEP_CONTEXTS);
-/// Everything of a step but its `if`.
+/// For every key of a step except `if`.
 pub(super) const STEP: Allowed = Allowed { contexts: STEP_CONTEXTS, functions: FILES };
-/// `if` of a step: no secrets.
+/// For a step's `if`, which cannot read secrets.
 pub(super) const STEP_IF: Allowed = Allowed {
     contexts: &[
         "github", "inputs", "vars", "needs", "strategy", "matrix", "steps", "job", "runner", "env",
     ],
     functions: Functions { hash_files: true, status: StatusFunctions::Step },
 };
-/// `default` of an input of `workflow_call`.
+/// For the `default` of a `workflow_call` input.
 pub(super) const INPUT_DEFAULT: Allowed = plain(&["github", "inputs", "vars"]);
-/// `value` of an output of `workflow_call`.
+/// For the `value` of a `workflow_call` output.
 pub(super) const CALL_OUTPUT: Allowed = plain(&["github", "inputs", "vars", "jobs"]);
 
 const STEP_CONTEXTS: &[&str] = &[
@@ -65,22 +66,22 @@ const STEP_CONTEXTS: &[&str] = &[
     "env",
 ];
 
-/// Everything of a step of a composite action but its `if`: neither secrets nor the
-/// workflow's own variables.
+/// For every key of a composite action's step except `if`. Composite actions cannot read `secrets`,
+/// `vars` or `needs`.
 pub(super) const COMPOSITE: Allowed = Allowed { contexts: COMPOSITE_CONTEXTS, functions: FILES };
-/// `if` of a step of a composite action.
+/// For the `if` of a composite action's step.
 pub(super) const COMPOSITE_IF: Allowed = Allowed {
     contexts: COMPOSITE_CONTEXTS,
     functions: Functions { hash_files: true, status: StatusFunctions::Step },
 };
-/// `value` of an output of a composite action.
+/// For the `value` of a composite action's output.
 pub(super) const COMPOSITE_OUTPUT: Allowed = plain(COMPOSITE_CONTEXTS);
-/// `default` of an action's input.
+/// For the `default` of an action's input.
 pub(super) const ACTION_DEFAULT: Allowed =
     Allowed { contexts: &["github", "strategy", "matrix", "job", "runner"], functions: FILES };
-/// `args` and `env` of an action that is an image.
+/// For a Docker action's `args` and `env`.
 pub(super) const IMAGE: Allowed = plain(&["inputs"]);
-/// `pre-if` and `post-if` of an action.
+/// For an action's `pre-if` and `post-if`.
 pub(super) const ACTION_IF: Allowed = Allowed {
     contexts: &["github", "inputs", "strategy", "matrix", "steps", "job", "runner", "env", "vars"],
     ..COMPOSITE_IF

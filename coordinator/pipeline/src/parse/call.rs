@@ -1,4 +1,5 @@
-//! A job that calls another pipeline: `uses:`, and whether the two fit together.
+//! Parses jobs that call a reusable workflow, and checks each call against the called workflow's
+//! inputs and secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use crate::job::Text;
 use crate::pipeline::{Call, CallSecrets, Input, InputKind, Pipeline};
 use crate::uses::{RemoteAction, is_yaml};
 
-/// Reads `uses`, and what goes along.
+/// Parses a job's `uses`, `with` and `secrets`.
 pub(super) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call> {
     let node = fields.get("uses")?;
     let workflow = reader.name(node, "`uses`")?;
@@ -41,7 +42,8 @@ pub(super) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call>
     })
 }
 
-/// Values whose names are known to who is called, and so are written out.
+/// Parses the `with` or `secrets` of a call. The names must be literals, because they are checked
+/// against the called workflow.
 fn given(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowed) -> Vec<(String, Text)> {
     let entries = step::env(reader, node, allowed);
     if entries.iter().any(|(name, _)| has_expression(name)) {
@@ -50,8 +52,8 @@ fn given(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowed) -> Vec
     entries
 }
 
-/// The name under which a pipeline's text is looked for that `file` calls by `workflow`: its path
-/// in the repository, or `OWNER/REPO/PATH@REF`. `None` where it names none.
+/// Resolves the reference `workflow`, found in `file`, to a key of `CalledWorkflows`: a repository
+/// path or `OWNER/REPO/PATH@REF`. Returns `None` if the reference is invalid.
 pub(super) fn resolve(file: &str, workflow: &str) -> Option<String> {
     let own = workflow.strip_prefix("./").or_else(|| workflow.strip_prefix("$/"));
     let path = match own {
@@ -65,7 +67,8 @@ pub(super) fn resolve(file: &str, workflow: &str) -> Option<String> {
     if !is_yaml(path) || parts.iter().any(|part| matches!(*part, "." | "..")) {
         return None;
     }
-    // In a workflow of another repository it means that one, as of the same commit.
+    // Inside a workflow from another repository, a local path refers to that repository at the same
+    // ref.
     match file.parse::<RemoteAction>() {
         Ok(caller) => Some(RemoteAction { path: parts.join("/"), ..caller }.to_string()),
         Err(_) => Some(parts.join("/")),
@@ -136,12 +139,13 @@ pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnosti
     errors.take(ERRORS_MAX).collect()
 }
 
-/// An error at a text of the file.
+/// Creates an error at the source position of `at`.
 pub(super) fn told_at(file: &str, at: &Text, message: String, hint: Option<String>) -> Diagnostic {
     diagnostic(file, Place { line: at.line, column: at.column }, message, hint, false)
 }
 
-/// Whether an input may have this value. What is computed is looked at when it is known.
+/// Whether `value` is valid for the input's type. Expressions are checked later, when they are
+/// evaluated.
 fn takes(input: &Input, value: &str) -> bool {
     has_expression(value)
         || match input.kind {

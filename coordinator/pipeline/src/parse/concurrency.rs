@@ -1,4 +1,4 @@
-//! `concurrency:` of a pipeline or a job.
+//! Parses the `concurrency:` key of a workflow or job.
 
 use super::allowed::Allowed;
 use super::reader::Reader;
@@ -8,10 +8,10 @@ use crate::expression::template::has_expression;
 use crate::job::Text;
 use crate::pipeline::Concurrency;
 
-/// Longest name of a group that is written out, characters. What GitHub accepts.
+/// Maximum length of a literal group name in characters, as on GitHub.
 const GROUP_CHARS_MAX: usize = 400;
 
-/// Reads `concurrency:`: a group's name, or a mapping.
+/// Parses `concurrency:`, which is either a group name or a mapping.
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Option<Concurrency> {
     let Kind::Mapping(_) = node.kind else {
         let group = group(reader, node, "`concurrency`", allowed)?;

@@ -1,4 +1,4 @@
-//! `container:` and `services:` of a job.
+//! Parses a job's `container:` and `services:`.
 
 use super::allowed;
 use super::names::Names;
@@ -10,10 +10,10 @@ use crate::pipeline::Container;
 
 const KNOWN: [&str; 6] = ["image", "env", "credentials", "options", "ports", "volumes"];
 
-/// Of services alone.
+/// Keys that are valid for services but not for the job container.
 const OF_SERVICES: [&str; 2] = ["entrypoint", "command"];
 
-/// The container that the steps run in: an image or a mapping. An empty image is none.
+/// Parses `container:`, which is either an image or a mapping. An empty image means no container.
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Container> {
     if !matches!(node.kind, Kind::Mapping(_)) {
         let image = reader.text(node, "`container`", allowed::JOB)?;
@@ -22,13 +22,14 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Container> {
     mapping(reader, node, "`container`", &KNOWN)
 }
 
-/// What runs beside the steps, by name.
+/// Parses `services:` into named service containers.
 pub(super) fn services(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Container)> {
     if node.text().is_some_and(|text| text.is_empty()) && !node.is_null() {
         return Vec::new();
     }
     if Reader::lone_expression(node).is_some() {
-        // It gives all of them.
+        // A single expression supplies all services. It is stored as the image of one unnamed
+        // service.
         let image = reader.text(node, "`services`", allowed::JOB);
         let all = image.map(|image| Container { image, ..Container::default() });
         return all.map(|all| (String::new(), all)).into_iter().collect();
@@ -55,13 +56,14 @@ pub(super) fn services(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Con
 fn mapping(reader: &mut Reader<'_>, node: &Node, what: &str, known: &[&str]) -> Option<Container> {
     let fields = reader.fields(node, what, known, &[])?;
     let Some(image) = fields.get("image") else {
-        // `container: {}` asks for none.
+        // `container: {}` is valid and means no container.
         if !matches!(&node.kind, Kind::Mapping(entries) if entries.is_empty()) {
             reader.error(node.place, format!("`image` is missing in {what}"));
         }
         return None;
     };
-    // An empty text asks for none, as one that is computed.
+    // An empty string means no container, just like an expression that evaluates to an empty
+    // string.
     let read = if image.is_null() { Reader::full_text } else { Reader::text };
     let image = read(reader, image, "`image`", allowed::JOB)?;
     let env = fields.get("env").map(|node| step::env(reader, node, allowed::CONTAINER_ENV));

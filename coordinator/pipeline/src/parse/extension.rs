@@ -1,4 +1,4 @@
-//! `x-steading:` and the overlay file: what GitHub has no key for.
+//! Parses Steading's own settings, which come from `x-steading:` keys and from the overlay file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,24 +16,25 @@ use crate::job::{CacheSpec, StepKind, StepSpec};
 use crate::pipeline::Pipeline;
 use crate::uses::is_yaml;
 
-/// What a pipeline may say for its jobs, and each job for itself.
+/// Settings for a job. At the workflow level, they are defaults for all jobs.
 const JOB_KEYS: &[&str] = &["priority", "resources", "spot", "deadline", "retry", "repeatable"];
 
-/// Recognised elsewhere, but not here.
+/// Step-level keys. On a workflow or job, they get a specific error instead of "unknown key".
 const STEP_KEYS: &[&str] = &["cache", "mounts"];
 
 const GITHUB_FOLDER: &str = ".github/workflows/";
 
-/// The warning of `x-steading` in a file that GitHub would read.
+/// The warning for `x-steading` in a file under `.github/workflows`.
 pub const NOT_FOR_GITHUB: &str = "GitHub rejects a workflow that contains `x-steading`";
 
-/// Most retries that a job may ask for.
+/// Maximum value of a job's `retry` setting.
 const RETRIES_MAX: u32 = 10;
 
-/// How long a result is believed that was made with the network, unless said, seconds.
+/// Default lifetime, in seconds, of the cached result of a step that uses the network.
 const NETWORK_MAX_AGE_S: u64 = 24 * 3_600;
 
-/// What stands in `x-steading`. People are told once that GitHub takes no such file.
+/// Reads the keys of an `x-steading` mapping. Warns once per file under `.github/workflows` that
+/// GitHub will reject the file.
 fn fields<'n>(
     reader: &mut Reader<'_>,
     node: &'n Node,
@@ -49,7 +50,7 @@ fn fields<'n>(
     reader.fields(node, "`x-steading`", known, later)
 }
 
-/// Applies `x-steading` of the whole pipeline.
+/// Applies the workflow-level `x-steading` settings.
 pub(super) fn apply_to_pipeline(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -60,7 +61,7 @@ pub(super) fn apply_to_pipeline(
     apply_pipeline_fields(reader, &fields, pipeline, jobs);
 }
 
-/// What the pipeline says is for those jobs that say nothing.
+/// Applies workflow-level settings as defaults to the jobs that do not set their own.
 fn apply_pipeline_fields(
     reader: &mut Reader<'_>,
     fields: &Fields<'_>,
@@ -86,7 +87,7 @@ fn apply_pipeline_fields(
     }
 }
 
-/// Applies `x-steading` of a job.
+/// Applies a job's `x-steading` settings.
 pub(super) fn apply_to_job(reader: &mut Reader<'_>, node: &Node, job: &mut ParsedJob) {
     let Some(fields) = fields(reader, node, &[JOB_KEYS, &["release"]].concat(), STEP_KEYS) else {
         return;
@@ -159,7 +160,7 @@ fn repeatable(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<bool> {
     reader.literal_bool(fields.get("repeatable")?, "`repeatable`")
 }
 
-/// Applies `x-steading` of a step.
+/// Applies a step's `x-steading` settings.
 pub(super) fn apply_to_step(reader: &mut Reader<'_>, node: &Node, step: &mut StepSpec) {
     let later = [JOB_KEYS, &["mounts"]].concat();
     let Some(fields) = fields(reader, node, &["cache"], &later) else { return };
@@ -219,7 +220,8 @@ fn cpu_milli(text: &str) -> Option<u32> {
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "in range")]
 fn memory_mib(text: &str) -> Option<u32> {
     const MIB: f64 = 1_048_576.0;
-    /// Longest first, so that no unit hides behind its own beginning.
+    /// Unit suffixes and their sizes in bytes, longest first so that a shorter suffix cannot match
+    /// by mistake.
     const UNITS: &[(&str, f64)] = &[
         ("MiB", MIB),
         ("GiB", 1024.0 * MIB),
@@ -237,10 +239,10 @@ fn memory_mib(text: &str) -> Option<u32> {
     (mib >= 1.0 && mib <= f64::from(u32::MAX)).then_some(mib as u32)
 }
 
-/// Tools in people's homes that `cache.tools` calls by their names.
+/// Tool managers in the home directory, which `cache.tools` accepts by name instead of by path.
 const TOOL_MANAGERS: [&str; 3] = ["nvm", "pyenv", "rustup"];
 
-/// `cache:` of a step; `None` for `false` and for what is wrong.
+/// Parses a step's `cache:`. Returns `None` for `false` or an invalid value.
 fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
     if let Kind::Scalar { value: Value::Bool(cached), .. } = node.kind {
         return cached.then(|| CacheSpec { whole: true, ..CacheSpec::default() });
@@ -290,7 +292,7 @@ fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
     })
 }
 
-/// Whether the result is kept without it.
+/// Parses `isolation:`. Returns true if the result may be cached without a sandbox.
 fn isolation(reader: &mut Reader<'_>, node: &Node) -> bool {
     match node.text().as_deref() {
         Some("optional") => true,
@@ -302,7 +304,7 @@ fn isolation(reader: &mut Reader<'_>, node: &Node) -> bool {
     }
 }
 
-/// Patterns are relative to the workspace and stay in it.
+/// Checks that the patterns are relative paths that stay inside the workspace.
 fn check_patterns(reader: &mut Reader<'_>, fields: &Fields<'_>, name: &str, patterns: &[String]) {
     let place = fields.get(name).map_or(fields.place, |node| node.place);
     for pattern in patterns {
@@ -333,7 +335,8 @@ fn network(reader: &mut Reader<'_>, node: &Node) -> Option<u64> {
     seconds
 }
 
-/// Checks what a cached step may not do, once it is known which steps are cached.
+/// Checks that every cached step is a `run` step and declares the secrets that it can read. Call
+/// this after applying the overlay, which can enable caching.
 pub(super) fn check_cached_steps(
     reader: &mut Reader<'_>,
     pipeline_secrets: &BTreeSet<String>,
@@ -366,7 +369,7 @@ pub(super) fn check_cached_steps(
     }
 }
 
-/// Applies the overlay's section for `file`. Sections of other files are left alone.
+/// Applies the overlay's section for `file`, and ignores the sections for other files.
 pub(super) fn apply_overlay(
     reader: &mut Reader<'_>,
     overlay: &Node,
@@ -381,7 +384,7 @@ pub(super) fn apply_overlay(
     for (key, section) in sections {
         let Some(name) = reader.name(key, "the file name") else { continue };
         if !is_same_file(&name, file) {
-            // People keep anchors under such keys.
+            // Top-level keys that start with `x-` conventionally hold YAML anchors.
             if !is_yaml(&name) && !name.starts_with("x-") {
                 reader.warning(
                     key.place,
@@ -404,7 +407,7 @@ pub(super) fn apply_overlay(
     }
 }
 
-/// Warns of the overlay's sections for files that are neither among these nor elsewhere.
+/// Warns about overlay sections whose file is not in `files` and does not exist in the source.
 pub(super) fn check_sections(
     reader: &mut Reader<'_>,
     overlay: &Node,
@@ -429,8 +432,8 @@ pub(super) fn check_sections(
 const SECTIONS: &str =
     "the overlay's top-level keys are workflow paths, such as `.github/workflows/ci.yml:`";
 
-/// The overlay names files as the repository does; the pipeline may have been
-/// given by another path to the same.
+/// Whether the overlay key `name` refers to `file`. Overlay keys are relative to the repository,
+/// whereas `file` may be a longer path to the same file.
 fn is_same_file(name: &str, file: &str) -> bool {
     let plain = |path: &str| path.trim_start_matches("./").to_owned();
     let (name, file) = (plain(name), plain(file));

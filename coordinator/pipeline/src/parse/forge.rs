@@ -1,7 +1,8 @@
-//! What Forgejo and Gitea give a runner, as a pipeline of ours.
+//! Converts the job that Forgejo or Gitea sends to a runner into a Steading workflow.
 //!
-//! That is a workflow of one job. The forge has decided when it runs and where, and has taken its `needs` out;
-//! what is left to a runner is kept, and all else goes, so that no key that a forge adds is refused.
+//! The forge sends a workflow with a single job. It has already decided when and where the job
+//! runs, and has removed the job's `needs`. This module keeps only the keys that concern a runner,
+//! so that keys added by a forge are never rejected.
 
 use serde_json::{Map, Value, json};
 use steading_model::limits::head;
@@ -16,10 +17,11 @@ const OF_WORKFLOW: [&str; 2] = ["name", "env"];
 const OF_JOB: [&str; 8] =
     ["name", "if", "env", "outputs", "timeout-minutes", "container", "services", "steps"];
 
-/// What the forges call the `github` context besides.
+/// Aliases that Gitea and Forgejo accept for the `github` context.
 const CONTEXTS: [&str; 3] = ["gitea", "forgejo", "forge"];
 
-/// Those of its members that their runners put into the `env` context, too.
+/// Members of the `github` context that the Gitea and Forgejo runners also expose in the `env`
+/// context.
 const VARIABLES: [&str; 16] = [
     "actor",
     "api_url",
@@ -39,28 +41,29 @@ const VARIABLES: [&str; 16] = [
     "workspace",
 ];
 
-/// A forge's job, ready to be parsed and planned.
+/// A job from a forge, converted into a workflow that is ready to be parsed and planned.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForgePipeline {
-    /// Has an empty job for each that it needs, of which the planner has to be told that they have ended.
+    /// The workflow's source text. It contains a placeholder job for each of the job's `needs`, and
+    /// the caller must report those jobs to the planner as finished.
     pub text: String,
     /// The `inputs` context.
     pub inputs: Value,
-    /// Of the workflow, if it has one, and of its job, with the values of its matrix.
+    /// The workflow's name, if any. `job` is the job's name, including its matrix values.
     pub name: Option<String>,
     pub job: String,
-    /// The job reads the `matrix` context, but the forge sent no matrix.
+    /// True if the job reads the `matrix` context but the forge sent no matrix.
     pub lacks_matrix: bool,
-    /// The job's own `if` reads the `matrix` context.
+    /// True if the job's own `if` reads the `matrix` context.
     pub condition_reads_matrix: bool,
 }
 
-/// `needs`: keys of the jobs that it needs; `labels`: of the agents that may run it; `github`: its
-/// context of that name.
+/// Converts a forge's job payload. `needs` lists the keys of the job's dependencies, `labels`
+/// selects the agents that may run the job, and `github` is the job's `github` context.
 ///
 /// # Errors
 ///
-/// Why the farm cannot execute it, for its author.
+/// Returns a message for the workflow's author that explains why the job cannot run.
 pub fn of_forge(
     file: &str,
     payload: &[u8],
@@ -85,7 +88,7 @@ pub fn of_forge(
     let mut strategy = kept(&job["strategy"], &["matrix", "fail-fast"]);
     strategy.get_mut("fail-fast").into_iter().for_each(unquote);
     let job_name = job["name"].as_str().unwrap_or(key).to_owned();
-    // Their runners take each of these from the job, or else from the workflow.
+    // The forges' runners take each default from the job, and fall back to the workflow.
     let defaults =
         [&root, job].map(|it| kept(&it["defaults"]["run"], &["shell", "working-directory"]));
     let defaults = Map::from_iter(defaults.into_iter().flatten());
@@ -113,7 +116,8 @@ pub fn of_forge(
     rename_contexts(&mut pipeline, false);
     let (text, name) =
         (format!("{pipeline:#}\n"), root["name"].as_str().filter(|it| !it.is_empty()));
-    // Its author has never seen these lines, so they are quoted and not counted.
+    // The author has never seen the generated file, so quote the offending line instead of giving
+    // its number.
     super::parse(file, text.as_bytes(), None).map_err(|all| {
         let told = all.iter().filter(|it| !it.warning).map(|it| {
             let line = text.lines().nth((it.line as usize).saturating_sub(1)).unwrap_or_default();
@@ -150,7 +154,8 @@ fn reads_matrix(value: &Value, is_condition: bool) -> bool {
     }
 }
 
-/// `is_text`: there the forges take a number as it is written, `3.10` or `007`.
+/// Converts YAML to JSON. If `is_text` is set, numbers keep their source spelling, such as `3.10`
+/// or `007`. The forges do this in `env` and `with`.
 fn to_json(node: &Node, is_text: bool) -> Value {
     match &node.kind {
         Kind::Scalar { digits: Some(digits), .. } if is_text => Value::from(&**digits),
@@ -168,14 +173,15 @@ fn to_json(node: &Node, is_text: bool) -> Value {
     }
 }
 
-/// A forge writes what was not there as something empty.
+/// Copies the given keys, except those with empty values. The forges send absent keys as empty
+/// values.
 fn kept(from: &Value, keys: &[&str]) -> Map<String, Value> {
     let is_empty = |value: &Value| value.is_null() || *value == json!({}) || *value == json!("");
     let members = keys.iter().map(|key| ((*key).to_owned(), from[key].clone()));
     members.filter(|(_, value)| !is_empty(value)).collect()
 }
 
-/// A forge writes numbers and booleans as texts.
+/// Restores a number or boolean that the forge sent as a string.
 fn unquote(value: &mut Value) {
     let read = value.as_str().and_then(|text| serde_json::from_str::<Value>(text).ok());
     if let Some(read) = read.filter(|read| read.is_number() || read.is_boolean()) {
@@ -183,8 +189,9 @@ fn unquote(value: &mut Value) {
     }
 }
 
-/// Those before release 4 have a protocol of their own, in which several jobs add to one artifact: the originals
-/// speak it to the forge.
+/// Makes artifact actions older than v4 run the original action instead of the built-in one. Those
+/// versions upload to the forge with an older protocol, in which several jobs can add to one
+/// artifact.
 fn send_artifacts_to_forge(step: &mut Value) {
     let uses = step["uses"].as_str().and_then(|uses| uses.parse().ok());
     let major = |it: &str| it.rsplit_once("@v")?.1.split('.').next()?.parse::<u32>().ok();
@@ -201,7 +208,8 @@ fn send_artifacts_to_forge(step: &mut Value) {
     }
 }
 
-/// Those that a forge has put in for a called workflow stand there as defaults.
+/// Builds the `inputs` context. For a called workflow, the forge passes the caller's values as the
+/// inputs' defaults.
 fn inputs(on: &Value, github: &Value) -> Value {
     let (event, given) =
         (github["event_name"].as_str().unwrap_or_default(), &github["event"]["inputs"]);
@@ -221,7 +229,8 @@ fn rename_contexts(value: &mut Value, is_condition: bool) {
         Value::String(text) => *text = renamed(text, is_condition && !has_expression(text)),
         Value::Array(items) => items.iter_mut().for_each(|item| rename_contexts(item, false)),
         Value::Object(members) => {
-            // Among `with` and `env` it is a name like another, but none of these has `steps`.
+            // Treat `if` as a condition only in a job or step. In `with` and `env`, `if` is an
+            // ordinary name.
             let has_condition = ["steps", "run", "uses"].iter().any(|it| members.contains_key(*it));
             for (key, value) in members {
                 rename_contexts(value, has_condition && key == "if");
@@ -231,13 +240,14 @@ fn rename_contexts(value: &mut Value, is_condition: bool) {
     }
 }
 
-/// The metadata of an action, for a job of these forges: with their names of the context, as far as they stand in
-/// `${{ }}`.
+/// Rewrites an action's metadata for a Gitea or Forgejo job, replacing those forges' aliases for
+/// the `github` context inside `${{ }}`.
 pub fn action_of_forge(text: Vec<u8>) -> Vec<u8> {
     String::from_utf8(text).map_or_else(|it| it.into_bytes(), |it| renamed(&it, false).into_bytes())
 }
 
-/// `env.GITHUB_SHA` is `github.sha` there. Answers the member, and what follows.
+/// Recognizes `env.GITHUB_*` references such as `env.GITHUB_SHA`, which these forges treat as
+/// `github.sha`. Returns the member of `github` and the remaining text.
 fn variable<'a>(word: &str, behind: &'a str) -> Option<(&'static str, &'a str)> {
     let name = behind.strip_prefix(".GITHUB_").filter(|_| word == "env")?;
     let len = name.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(name.len());
@@ -245,7 +255,8 @@ fn variable<'a>(word: &str, behind: &'a str) -> Option<(&'static str, &'a str)> 
     Some((member, &name[len..]))
 }
 
-/// Only where an expression names a context: not in its texts, nor as a member of another one.
+/// Replaces the forges' context aliases with `github` in expressions. String literals and property
+/// names are left unchanged. `inside` is true if `text` starts inside an expression.
 fn renamed(text: &str, mut inside: bool) -> String {
     let is_word = |c: char| c.is_alphanumeric() || "_-".contains(c);
     let (mut out, mut rest) = (String::new(), text);

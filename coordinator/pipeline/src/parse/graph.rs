@@ -1,4 +1,5 @@
-//! `needs`: every need is a job, and none needs itself, however far around.
+//! Validates the `needs` graph: every dependency must be a defined job, and there must be no
+//! cycles.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use super::yaml::Place;
 use crate::expression::fold_case;
 use crate::pipeline::Job;
 
-/// Checks the needs and gives each the spelling of the job's own key.
+/// Validates all `needs`, and normalizes each entry to the spelling of the job's key.
 pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
     let keys: Vec<String> = jobs.iter().map(|job| job.key.clone()).collect();
     let index: BTreeMap<String, usize> =
@@ -47,7 +48,8 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
     }
 }
 
-/// A cycle, as the nodes on it. Iterative: a chain may have as many jobs as a file has.
+/// Finds a cycle and returns its nodes. The search is iterative, because a dependency chain can be
+/// as long as the list of jobs.
 fn cycle(edges: &[Vec<usize>]) -> Option<Vec<usize>> {
     #[derive(Clone, Copy, PartialEq)]
     enum Mark {
@@ -60,7 +62,8 @@ fn cycle(edges: &[Vec<usize>]) -> Option<Vec<usize>> {
         if marks[start] != Mark::New {
             continue;
         }
-        // The path from `start`, each with how many of its edges were followed.
+        // The current path from `start`. Each entry is a node and the number of its edges already
+        // followed.
         let mut path = vec![(start, 0)];
         marks[start] = Mark::Open;
         while let Some((node, followed)) = path.last_mut() {

@@ -1,4 +1,4 @@
-//! One entry under `jobs:`.
+//! Parses one entry under `jobs:`.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +42,7 @@ const KNOWN: &[&str] = &[
     "x-steading",
 ];
 
-/// Of a job with `uses`.
+/// The valid keys of a job that calls a reusable workflow.
 const OF_CALLER: &[&str] = &[
     "name",
     "uses",
@@ -57,7 +57,6 @@ const OF_CALLER: &[&str] = &[
     "x-steading",
 ];
 
-/// Reads a job.
 pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<ParsedJob> {
     let name = reader.literal(key, "the job id")?;
     step::check_id(reader, key, &name);
@@ -117,7 +116,8 @@ pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
     Some(parsed)
 }
 
-/// Reads a job with `uses`. What it calls is looked for once the whole file is known to be good.
+/// Parses a job with `uses`. The called workflow is resolved later, after the whole file has been
+/// validated.
 fn caller(reader: &mut Reader<'_>, name: String, key: &Node, node: &Node) -> Option<ParsedJob> {
     let fields = reader.fields(node, "a job with `uses`", OF_CALLER, &[])?;
     let first = reader.references.len();
@@ -135,7 +135,7 @@ fn caller(reader: &mut Reader<'_>, name: String, key: &Node, node: &Node) -> Opt
     Some(parsed)
 }
 
-/// What every job has, whether it has steps or calls another pipeline.
+/// Parses the keys shared by ordinary jobs and jobs that call a reusable workflow.
 fn common(reader: &mut Reader<'_>, name: String, key: &Node, fields: &Fields<'_>) -> Job {
     Job {
         key: name,
@@ -149,7 +149,7 @@ fn common(reader: &mut Reader<'_>, name: String, key: &Node, fields: &Fields<'_>
     }
 }
 
-/// `environment:`, a name or a mapping. An empty name is none.
+/// Parses `environment:`, which is either a name or a mapping. An empty name means no environment.
 fn environment(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Environment> {
     let node = fields.get("environment")?;
     if !matches!(node.kind, Kind::Mapping(_)) {
@@ -170,7 +170,7 @@ fn environment(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Environme
     Some(Environment { name, url, deployment })
 }
 
-/// `snapshot:`, which asks GitHub for an image of the machine.
+/// Validates `snapshot:`, which builds a runner image on GitHub and has no effect in Steading.
 fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
     let Some(node) = fields.get("snapshot") else { return };
     reader.warning(
@@ -201,7 +201,7 @@ fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
     }
 }
 
-/// Warns of `needs` and `steps` that are never there.
+/// Warns about `needs.*` and `steps.*` references that are always empty.
 fn check_references(reader: &mut Reader<'_>, first: usize, parsed: &ParsedJob) {
     let needs = Vec::from_iter(parsed.job.needs.iter().map(|need| need.key.as_str()));
     for (place, name) in lint::unknown(reader, first, "needs", &needs) {
@@ -254,7 +254,7 @@ fn runs_on(reader: &mut Reader<'_>, fields: &Fields<'_>) -> RunsOn {
     RunsOn { labels: labels.unwrap_or_default(), group }
 }
 
-/// A group's name, or `organization/NAME` and `enterprise/NAME`.
+/// Checks that a runner group has the form `NAME`, `organization/NAME` or `enterprise/NAME`.
 fn check_group(reader: &mut Reader<'_>, node: &Node, group: &str) {
     const OWNERS: &[&str] = &["org", "organization", "ent", "enterprise"];
     let good = match group.split('/').collect::<Vec<_>>().as_slice() {
@@ -304,13 +304,14 @@ fn strategy(reader: &mut Reader<'_>, node: &Node) -> Strategy {
     }
 }
 
-/// An expression for one member of what an expression gives.
+/// Builds an expression that reads the member `name` from the result of the expression `source`.
 fn member_of(source: &str, name: &str, node: &Node) -> Text {
     let value = format!("${{{{ ({source})['{name}'] }}}}");
     node.place.text(value)
 }
 
-/// `matrix:`: vectors, `include` and `exclude`, each written out or as one expression.
+/// Parses `matrix:`. Each variable, as well as `include` and `exclude`, is either a list or a
+/// single expression.
 fn matrix(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
     let Kind::Mapping(entries) = &node.kind else {
         return expression(reader, node, "`matrix`", "a mapping or an expression");
@@ -337,7 +338,7 @@ fn matrix(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
         }
     }
     let tree = tree(reader, node)?;
-    // What is written out can be tried out here.
+    // A matrix without expressions can be expanded immediately, to report errors early.
     match tree
         .literal()
         .filter(|_| reader.errors.len() == errors)
@@ -354,7 +355,7 @@ fn matrix(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
     Some(tree)
 }
 
-/// A scalar that is exactly one expression.
+/// Parses a scalar that must consist of exactly one expression.
 fn expression(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -362,7 +363,7 @@ fn expression(
     wanted: &str,
 ) -> Option<pipeline::Node> {
     let text = node.text().unwrap_or_default();
-    // A bad expression is told where the whole tree is read.
+    // Malformed expressions pass this check and are reported when the text is parsed.
     if !may_be_lone(&text) {
         reader.wanted(node, what, wanted);
         return None;
@@ -370,7 +371,7 @@ fn expression(
     reader.text(node, what, allowed::STRATEGY).map(pipeline::Node::String)
 }
 
-/// A part of the matrix, expressions checked.
+/// Converts part of the matrix from YAML to the workflow model, validating its expressions.
 fn tree(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
     let at = || node.place.text(String::new());
     match &node.kind {
@@ -394,7 +395,8 @@ fn tree(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
     }
 }
 
-/// `defaults:` of the workflow, which takes no expressions, or of a job.
+/// Parses the `defaults:` of a job or of the workflow. Only a job's defaults may contain
+/// expressions.
 pub(super) fn defaults(reader: &mut Reader<'_>, node: &Node, of_job: bool) -> Defaults {
     let run = reader.fields(node, "`defaults`", &["run"], &[]);
     let Some(run) = run.and_then(|fields| fields.get("run")) else { return Defaults::default() };

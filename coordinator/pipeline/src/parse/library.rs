@@ -1,4 +1,5 @@
-//! The pipelines that a pipeline calls, however far down.
+//! Finds, parses and attaches the reusable workflows that a workflow calls, directly or
+//! transitively.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,15 +16,15 @@ use crate::job::Text;
 use crate::pipeline::{Call, Job, Pipeline};
 use crate::rights::Permissions;
 
-/// Most pipelines above one another, the submitted one counted. What GitHub accepts.
+/// Maximum nesting depth of workflows, including the submitted workflow, as on GitHub.
 const LEVELS_MAX: usize = 10;
 
-/// Most bytes of text that all jobs of a run come from, a pipeline's counted for each call.
-/// What GitHub accepts of a whole template.
+/// Maximum total size in bytes of a run's workflow text, counting a reusable workflow once per
+/// call. This equals GitHub's limit for a whole template.
 const TEXT_BYTES_MAX: usize = 10 << 20;
 
-/// The names, as in [`Called`], of what the pipeline `file` calls. Of a text that is no pipeline
-/// there is nothing to say here: [`super::parse`] tells what is wrong with it.
+/// Lists the workflows that `file` calls directly, as keys of [`CalledWorkflows`]. Returns an empty
+/// list for an invalid file, whose errors [`super::parse`] reports.
 pub fn calls(file: &str, text: &[u8]) -> Vec<String> {
     let Ok(text) = super::decode(file, text) else { return Vec::new() };
     let Ok(Some(root)) = tree(file, text) else { return Vec::new() };
@@ -32,12 +33,12 @@ pub fn calls(file: &str, text: &[u8]) -> Vec<String> {
     uses.filter_map(|workflow| call::resolve(file, &workflow)).collect()
 }
 
-/// The lock files, what the pipeline `file` calls, and what that calls, as far as `text_of` has them. What is
-/// missing the parser tells, at its place.
+/// Uses `text_of` to load the lock files and every workflow that `file` calls, directly or
+/// transitively. Missing files are skipped, so that the parser can report them with a position.
 ///
 /// # Errors
 ///
-/// The first of `text_of`.
+/// Returns the first error from `text_of`.
 pub fn gather<E>(
     file: &str,
     text: &[u8],
@@ -46,7 +47,7 @@ pub fn gather<E>(
     let mut called =
         Called::from_iter(text_of(LOCK_FILE)?.map(|lock| (LOCK_FILE.to_owned(), lock)));
     let (mut open, mut asked) = (calls(file, text), BTreeSet::new());
-    // One more than there can be is enough for the parser to refuse them.
+    // Stop at one file over the limit, which is enough for the parser to report the error.
     while let Some(name) = open.pop().filter(|_| count_workflows(called.keys()) <= CALLED_FILES_MAX)
     {
         if !called.contains_key(&name)
@@ -64,7 +65,7 @@ pub fn gather<E>(
     Ok(called)
 }
 
-/// How much a pipeline comes to with all that it calls.
+/// The total size of a workflow, including all workflows that it calls.
 #[derive(Clone, Copy, Debug, Default)]
 struct Size {
     levels: usize,
@@ -77,10 +78,10 @@ pub(super) struct Library<'a> {
     overlay: Option<&'a [u8]>,
     lock: &'a Lock,
     known: BTreeMap<String, (Arc<Pipeline>, Size)>,
-    /// Those that are being read, the submitted one first.
+    /// The stack of workflows being resolved, starting with the submitted workflow.
     open: Vec<String>,
     pub(super) warnings: Vec<Diagnostic>,
-    /// What is called of other repositories is among the texts.
+    /// If true, a missing workflow from another repository is an error. Otherwise it is a warning.
     pub(super) is_whole: bool,
 }
 
@@ -90,7 +91,7 @@ impl<'a> Library<'a> {
         Self { texts, overlay, lock, known, open, warnings, is_whole: true }
     }
 
-    /// Gives the calls of the submitted pipeline what they call.
+    /// Attaches the called workflow to every call in the submitted workflow, recursively.
     pub(super) fn complete(
         &mut self,
         pipeline: &mut Pipeline,
@@ -168,7 +169,7 @@ impl<'a> Library<'a> {
                 "reusable workflows cannot be recursive",
             );
         }
-        // Deeper than any pipeline may be, so that the levels can be counted from below.
+        // This check only bounds the recursion. The exact depth is computed bottom-up in `attach`.
         if self.open.len() > LEVELS_MAX {
             return wrong(too_deep(), "call the innermost workflows from a higher level");
         }
@@ -224,8 +225,9 @@ fn too_much(size: Size) -> Option<String> {
     }
 }
 
-/// A called pipeline wants no more than its caller may. `given`: what the pipeline's own jobs may
-/// that say nothing. Takes as long as there are jobs, which are bounded.
+/// Checks that no called workflow requests more permissions than its caller has. `given` holds the
+/// permissions that this workflow's jobs inherit if they declare none. The running time is linear
+/// in the number of jobs, which is bounded.
 fn check_permissions(
     pipeline: &Pipeline,
     given: Option<&Permissions>,

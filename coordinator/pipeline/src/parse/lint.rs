@@ -1,4 +1,4 @@
-//! What is accepted, but should not be.
+//! Warnings about workflows that are valid but unsafe, unportable or probably mistaken.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use crate::uses::RemoteAction;
 
 use super::lock::LOCK_FILE;
 
-/// What anyone who can open a pull request or an issue chooses freely. A `*`
-/// stands for any one name.
+/// Context paths that anyone who can open a pull request or an issue controls. `*` matches any one
+/// name.
 const UNTRUSTED: &[&[&str]] = &[
     &["github", "head_ref"],
     &["github", "event", "issue", "title"],
@@ -40,7 +40,8 @@ const UNTRUSTED: &[&[&str]] = &[
     &["github", "event", "workflow_run", "head_commit", "message"],
 ];
 
-/// Warns of scripts that paste in what a stranger wrote: references from `first` on.
+/// Warns about untrusted input that is interpolated into a script. Checks the references from index
+/// `first` onwards.
 pub(super) fn injections(reader: &mut Reader<'_>, first: usize) {
     let found: Vec<Reference> = reader.references[first..]
         .iter()
@@ -78,11 +79,11 @@ fn is_untrusted(reference: &Reference) -> bool {
     })
 }
 
-/// Owners whose tags are as trustworthy as the runner itself, which they make as well.
+/// Owners whose actions need no pinning, because they also publish GitHub's runner.
 const TRUSTED_OWNERS: &[&str] = &["actions", "github"];
 
-/// Warns of an action that is named by a branch or tag, unless a lock file has its commit. Where
-/// that speaks of the workflow and not of the action, the workflow must not start.
+/// Warns about an action that is referenced by branch or tag and not pinned by a lock file. If the
+/// lock file lists the workflow but not the action, this is an error instead.
 pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAction) {
     if let Some(locked) = reader.locked {
         if !action.is_pinned() && !locked.contains_key(&action.locked_name()) {
@@ -104,7 +105,8 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAct
     }
 }
 
-/// Warns of a built-in action's reference that its original is not likely to have: here nobody asks that.
+/// Warns if a built-in action is referenced by a ref that probably does not exist upstream.
+/// Steading never resolves the ref, so the mistake would only surface on GitHub.
 pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteAction) {
     let name = action.reference.rsplit('/').next().unwrap_or_default();
     let is_release = name
@@ -123,7 +125,8 @@ pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteA
     }
 }
 
-/// Warns of a label that is a slip away from one of GitHub's: on a farm its job would wait for a day.
+/// Warns about a likely typo in a standard runner label. On a farm, such a job would stay queued
+/// for a day.
 pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
     if let Some(meant) = meant_by(label) {
         let message = format!("`{label}` is not a standard GitHub runner label");
@@ -131,7 +134,8 @@ pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
     }
 }
 
-/// Warns of a script that GitHub refuses: one with an expression becomes a single call of `format` there.
+/// Warns about a script that is too long for GitHub. GitHub compiles a script with expressions into
+/// one `format` call, which is subject to the expression length limit.
 pub(super) fn too_long(reader: &mut Reader<'_>, place: Place, script: &str) {
     if script.chars().count() > LENGTH_MAX && has_expression(script) {
         reader.warning(
@@ -145,7 +149,7 @@ pub(super) fn too_long(reader: &mut Reader<'_>, place: Place, script: &str) {
     }
 }
 
-/// Warns of a number that its field of a cron pattern cannot have.
+/// Warns about an out-of-range number in a cron field.
 pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
     let fields = [
         ("minute", 0..=59),
@@ -155,7 +159,7 @@ pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
         ("weekday", 0..=7),
     ];
     for (field, (name, range)) in cron.split_whitespace().zip(fields) {
-        // What stands behind a slash is a step.
+        // Ignore the step value after a slash.
         let ends =
             field.split(',').flat_map(|it| it.split('/').take(1)).flat_map(|it| it.split('-'));
         if let Some(number) = ends.flat_map(str::parse::<u32>).find(|it| !range.contains(it)) {
@@ -169,7 +173,7 @@ pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
     }
 }
 
-/// Warns of a secret of `workflow_call` that has the token's name.
+/// Warns about a `workflow_call` secret named `GITHUB_TOKEN`.
 pub(super) fn reserved(reader: &mut Reader<'_>, place: Place, secret: &str) {
     if secret.eq_ignore_ascii_case("github_token") {
         let message = format!("GitHub rejects a secret named `{secret}`");
@@ -181,7 +185,8 @@ pub(super) fn reserved(reader: &mut Reader<'_>, place: Place, secret: &str) {
     }
 }
 
-/// What the references from `first` on name of a context, and is not in it.
+/// Finds references to members of `context` that are not in `known`. Checks the references from
+/// index `first` onwards.
 pub(super) fn unknown(
     reader: &Reader<'_>,
     first: usize,
@@ -194,7 +199,8 @@ pub(super) fn unknown(
     named.filter(|(_, name)| !is_known(name)).take(WARNINGS_MAX).collect()
 }
 
-/// Warns of steps that the references from `first` on name, and that are not among these.
+/// Warns about `steps.*` references to IDs that are not in `steps`. Checks the references from
+/// index `first` onwards.
 pub(super) fn unknown_steps<'a>(
     reader: &mut Reader<'_>,
     first: usize,
@@ -206,7 +212,7 @@ pub(super) fn unknown_steps<'a>(
     }
 }
 
-/// The secrets among the references. `*` where all of them are used.
+/// Collects the names of the referenced secrets. `*` means that all secrets are read.
 pub(super) fn secrets(references: &[Reference]) -> BTreeSet<String> {
     let secrets = references.iter().filter(|reference| reference.path[0] == "secrets");
     secrets.map(|secret| secret.path.get(1).map_or("*", String::as_str).to_owned()).collect()

@@ -1,6 +1,8 @@
-//! `.github/workflows/actions.lock`: the commits that a repository's workflows mean when they name
-//! actions by tags or branches. It comes along among the texts of what a pipeline calls, as does that
-//! of each other repository whose workflows are called.
+//! Parses `.github/workflows/actions.lock`, which pins the tags and branches of a repository's
+//! actions to commits.
+//!
+//! The lock file is passed to the parser in `CalledWorkflows`, together with the lock file of every
+//! other repository whose workflows are called.
 
 use std::collections::BTreeSet;
 
@@ -10,37 +12,39 @@ use super::{Called, decode, tree};
 use crate::Diagnostic;
 use crate::uses::{Locked, RemoteAction, is_yaml};
 
-/// Where it stands in a repository.
+/// Path of the lock file, relative to the repository root.
 pub const LOCK_FILE: &str = ".github/workflows/actions.lock";
 
-/// Of a workflow of another repository: its path there, and the name of that one's lock file among the texts.
+/// For a workflow in another repository, returns its path in that repository and the
+/// `CalledWorkflows` key of that repository's lock file.
 pub(super) fn of_others(workflow: &str) -> Option<(String, String)> {
     let workflow: RemoteAction = workflow.parse().ok().filter(|_| !is_yaml(workflow))?;
     let path = workflow.path.clone();
     Some((path, RemoteAction { path: LOCK_FILE.to_owned(), ..workflow }.to_string()))
 }
 
-/// How many of these names of texts are those of workflows, and not of lock files.
+/// Counts the `CalledWorkflows` keys that refer to workflows rather than lock files.
 pub fn count_workflows<'a>(names: impl Iterator<Item = &'a String>) -> usize {
     names
         .filter(|name| !name.split('@').next().is_some_and(|path| path.ends_with(LOCK_FILE)))
         .count()
 }
 
-/// A lock file; without one, nothing is locked.
+/// A parsed lock file. The default value locks nothing.
 #[derive(Debug, Default)]
 pub(super) struct Lock {
-    /// Files that it speaks of. All that these use has to be in it.
+    /// The workflows that the lock file covers. Every unpinned action in these workflows must have
+    /// an entry.
     workflows: BTreeSet<String>,
     commits: Locked,
 }
 
 impl Lock {
-    /// The one that has this name among these texts.
+    /// Parses the lock file with the key `file`. A missing file locks nothing.
     ///
     /// # Errors
     ///
-    /// What is wrong with it: then nobody knows what was meant to run.
+    /// Fails if the file is malformed, because the intended commits are then unknown.
     pub(super) fn find(texts: &Called, file: &str) -> Result<Self, Vec<Diagnostic>> {
         let Some(text) = texts.get(file) else { return Ok(Self::default()) };
         let Some(root) = tree(file, decode(file, text.as_bytes())?)? else {
@@ -76,13 +80,13 @@ impl Lock {
         Ok(Self { workflows, commits })
     }
 
-    /// What is locked for a workflow; none: it is not in the file, so nothing is.
+    /// The pinned commits for a workflow, or `None` if the lock file does not cover the workflow.
     pub(super) fn of(&self, file: &str) -> Option<&Locked> {
         self.workflows.contains(file).then_some(&self.commits)
     }
 }
 
-/// The digits of `sha1-…` or `sha256-…`.
+/// Extracts the hexadecimal commit ID from `sha1-…` or `sha256-…`.
 fn commit_of(text: &str) -> Option<&str> {
     let (kind, digits) = text.split_once('-')?;
     let length = match kind {
@@ -122,10 +126,10 @@ mod tests {
 
         let errors = parse(CI, &lock, "me/tool@v2").unwrap_err();
         assert!(errors[0].to_string().contains("`me/tool@v2` is not in"), "{}", errors[0]);
-        // What nobody could move needs no entry, nor what is part of the agent.
+        // Actions pinned to a commit and built-in actions need no entry.
         parse(CI, &lock, &format!("me/tool@{}", "b".repeat(40))).unwrap();
         parse(CI, &lock, "actions/checkout@v4").unwrap();
-        // Another workflow is as free as without the file.
+        // A workflow that the lock file does not list is unaffected.
         let other = parse(".github/workflows/other.yml", &lock, "me/tool@v2").unwrap();
         assert_eq!((other.pipeline.locked, other.warnings.len()), (None, 1));
 

@@ -1,4 +1,7 @@
-//! From bytes to a [`Pipeline`]: YAML, then every key by name, then what spans keys.
+//! Parses a workflow file into a [`Pipeline`].
+//!
+//! The parser reads the YAML, validates each key, and then checks the constraints that span several
+//! keys.
 
 mod action;
 mod allowed;
@@ -43,22 +46,22 @@ use reader::{Fields, Reader, diagnostic};
 pub use trigger::is_event;
 use yaml::{Node, Place};
 
-/// Texts of pipelines that may be called, by their path in the repository, or by
-/// `OWNER/REPO/PATH@REF`.
+/// The source text of reusable workflows, keyed by repository path or by `OWNER/REPO/PATH@REF`.
 pub type Called = BTreeMap<String, String>;
 
-/// A pipeline, and what to say about it all the same.
+/// A successfully parsed workflow and its warnings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Parsed {
     pub pipeline: Pipeline,
     pub warnings: Vec<Diagnostic>,
 }
 
-/// Any YAML document, within the bounds of a pipeline's, with all scalars as texts.
+/// Parses any YAML document into JSON, with every non-null scalar as a string. The limits for
+/// workflow files apply.
 ///
 /// # Errors
 ///
-/// `LINE:COLUMN: what is wrong`.
+/// Returns a message in the form `LINE:COLUMN: message`.
 pub fn yaml_texts(text: &str) -> Result<serde_json::Value, String> {
     fn json(node: &Node) -> serde_json::Value {
         match &node.kind {
@@ -75,13 +78,12 @@ pub fn yaml_texts(text: &str) -> Result<serde_json::Value, String> {
     Ok(read.as_ref().map(json).unwrap_or_default())
 }
 
-/// Parses and validates a pipeline file that calls no other; `overlay` is the text of
+/// Parses and validates a workflow that calls no reusable workflows. `overlay` is the content of
 /// `.steading/overlay.yml`.
 ///
 /// # Errors
 ///
-/// What is wrong, in the order of the file, and after it the warnings: the pipeline
-/// cannot run.
+/// Returns the errors in file order, followed by the warnings.
 pub fn parse(
     file: &str,
     pipeline: &[u8],
@@ -90,11 +92,11 @@ pub fn parse(
     parse_with(file, pipeline, overlay, &Called::new())
 }
 
-/// Like [`parse`], with the texts of those that it calls; see [`calls`].
+/// Like [`parse`], but resolves reusable workflows from `called`. See [`calls`].
 ///
 /// # Errors
 ///
-/// As [`parse`]. What is wrong with a called pipeline has its file's name.
+/// Same as [`parse`]. An error in a called workflow carries that workflow's file name.
 pub fn parse_with(
     file: &str,
     pipeline: &[u8],
@@ -104,12 +106,12 @@ pub fn parse_with(
     parse_all(file, pipeline, overlay, (called, true))
 }
 
-/// Like [`parse_with`], for whoever only looks at it: what is called of other repositories need not
-/// be there.
+/// Like [`parse_with`], but tolerates missing workflows from other repositories. Use this to check
+/// a workflow without running it.
 ///
 /// # Errors
 ///
-/// As [`parse_with`].
+/// Same as [`parse_with`].
 pub fn parse_here(
     file: &str,
     pipeline: &[u8],
@@ -136,7 +138,7 @@ fn parse_all(
     Ok(Parsed { pipeline: parsed, warnings })
 }
 
-/// One file, without what it calls, and the warnings.
+/// Parses one file without resolving its reusable workflows. Returns the workflow and its warnings.
 fn read_file(
     file: &str,
     pipeline: &[u8],
@@ -170,12 +172,15 @@ fn read_file(
     }
 }
 
-/// The warnings of an overlay by itself, in a source with these workflows. What it says of each is checked with that.
-/// `exists`: whether the source has a file of a name, for a pipeline may lie anywhere.
+/// Checks the overlay on its own, and warns about sections for unknown files. The contents of each
+/// section are checked when its workflow is parsed.
+///
+/// `files` lists the known workflows. `exists` tests for any other file in the source, because a
+/// workflow may be in any directory.
 ///
 /// # Errors
 ///
-/// It is no mapping of files.
+/// Fails if the overlay is not a mapping keyed by file name.
 pub fn check_overlay(
     overlay: &[u8],
     files: &[String],
@@ -195,7 +200,7 @@ fn finish(parsed: ParsedJob) -> crate::pipeline::Job {
     job
 }
 
-/// The text, if it is one and small enough.
+/// Checks the file's size, decodes it as UTF-8 and strips any byte order mark.
 fn decode<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Vec<Diagnostic>> {
     if bytes.len() > PIPELINE_BYTES_MAX {
         let message = format!(
@@ -221,7 +226,8 @@ fn tree(file: &str, text: &str) -> Result<Option<Node>, Vec<Diagnostic>> {
     })
 }
 
-/// The [`tree`] of a file that must not be empty. `shape`: what it has at least.
+/// Like [`tree`], but rejects an empty file. `shape` is the hint that describes the minimum
+/// content.
 fn root(file: &str, text: &str, shape: &str) -> Result<Node, Vec<Diagnostic>> {
     let (start, hint) = (Place { line: 1, column: 1 }, Some(shape.to_owned()));
     let empty = || vec![diagnostic(file, start, "the file is empty".to_owned(), hint, false)];
@@ -242,11 +248,12 @@ const KNOWN: &[&str] = &[
     "x-steading",
 ];
 
-/// What a pipeline has at least.
+/// Hint that describes the minimum content of a workflow.
 const SHAPE: &str =
     "a workflow requires at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`";
 
-/// The whole file: the pipeline without its jobs, the jobs, and the secrets that its `env` uses.
+/// Parses the top level of a workflow. Returns the workflow without its jobs, the jobs, and the
+/// secrets that the top-level `env` reads.
 fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>, BTreeSet<String>) {
     let mut pipeline = Pipeline::default();
     let Some(fields) = reader.fields(root, "a workflow", KNOWN, &[]) else {

@@ -1,4 +1,5 @@
-//! Names: lists of them for messages, the one that was meant, and whether one is new.
+//! Helpers for names in diagnostics: formatting lists, "did you mean" suggestions, and detecting
+//! duplicates.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -6,14 +7,14 @@ use std::collections::BTreeSet;
 use crate::expression::fold_case;
 use crate::job::USUAL_LABELS;
 
-/// Most names that a message lists.
+/// Maximum number of names listed in one message.
 const LISTED_MAX: usize = 30;
 
-/// Names with more characters are not compared, because the cost is the product of the lengths.
+/// Longer names get no suggestions, because computing an edit distance takes quadratic time.
 const LENGTH_MAX: usize = 64;
 
-/// The work that all suggestions for one file may take, in compared pairs of characters. One
-/// suggestion among 4,000 names of 20 characters fits.
+/// The budget for all suggestions in one file, in character comparisons. This is enough for one
+/// suggestion among 4,000 names of 20 characters.
 const COMPARISONS_MAX: usize = 2_000_000;
 
 /// Suggests names within a fixed budget, so that a file with thousands of unknown names is refused
@@ -42,7 +43,7 @@ impl Suggestions {
     }
 }
 
-/// `a`, `b` and `c`.
+/// Formats names for a message, as in "`a`, `b` and `c`".
 pub(super) fn list<'s>(names: impl Iterator<Item = &'s str>) -> String {
     let mut names: Vec<String> =
         names.take(LISTED_MAX + 1).map(|name| format!("`{name}`")).collect();
@@ -57,7 +58,7 @@ pub(super) fn list<'s>(names: impl Iterator<Item = &'s str>) -> String {
     }
 }
 
-/// The name among `known` that was probably meant.
+/// Returns a "did you mean" hint if one of `known` is close to `name`.
 pub fn did_you_mean<S: AsRef<str>>(name: &str, known: &[S]) -> Option<String> {
     let wanted = fold_case(name);
     let (distance, best) = known
@@ -68,15 +69,17 @@ pub fn did_you_mean<S: AsRef<str>>(name: &str, known: &[S]) -> Option<String> {
     (distance < length && distance <= 1 + length / 4).then(|| format!("did you mean `{best}`?"))
 }
 
-/// The label of GitHub's that this is one slip of the finger away from. Another number is another
-/// release, and a short word may be any machine's.
+/// Returns the standard runner label that is one typo away from `label`. Labels with different
+/// digits are different releases rather than typos. One-word labels are never suggested, because a
+/// similar word may be a custom label.
 pub(crate) fn meant_by(label: &str) -> Option<&'static str> {
     let digits = |text: &str| text.replace(|c: char| !c.is_ascii_digit(), "");
     let is_near = |it: &&str| digits(it) == digits(label) && distance(label, it) == 1;
     USUAL_LABELS.into_iter().filter(|it| it.contains('-')).find(is_near)
 }
 
-/// Letters to insert, delete, replace or swap with the next to get from one to the other.
+/// The edit distance between two strings, counting insertions, deletions, substitutions and swaps
+/// of adjacent characters.
 fn distance(from: &str, to: &str) -> usize {
     let [from, to] = [from, to].map(|it| Vec::from_iter(it.chars().take(LENGTH_MAX + 1)));
     if from.len() > LENGTH_MAX || to.len() > LENGTH_MAX {
@@ -99,14 +102,14 @@ fn distance(from: &str, to: &str) -> usize {
     rows[from.len()][to.len()]
 }
 
-/// Names that differ only in case are one.
+/// A case-insensitive set of names.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     seen: BTreeSet<String>,
 }
 
 impl Names {
-    /// Whether the name is new.
+    /// Adds a name. Returns false if the name was already present.
     pub(super) fn insert(&mut self, name: &str) -> bool {
         self.seen.insert(fold_case(name))
     }

@@ -1,4 +1,4 @@
-//! Jobs and steps as they were read, until the overlay is known.
+//! Intermediate forms of jobs and steps, used until the overlay has been applied.
 
 use std::collections::BTreeSet;
 
@@ -7,23 +7,24 @@ use crate::expression::fold_case;
 use crate::job::StepSpec;
 use crate::pipeline::Job;
 
-/// A job, and what is checked of it once the overlay is known.
+/// A job, with the extra data needed to validate it after the overlay is applied.
 #[derive(Debug)]
 pub(super) struct ParsedJob {
     pub(super) job: Job,
     pub(super) steps: Vec<ParsedStep>,
-    /// Secrets that its `env` uses.
+    /// The secrets that the job's `env` reads.
     pub(super) env_secrets: BTreeSet<String>,
 }
 
-/// A step, and what is checked of it once the overlay is known.
+/// A step, with the extra data needed to validate it after the overlay is applied.
 #[derive(Debug)]
 pub(super) struct ParsedStep {
     pub(super) spec: StepSpec,
     pub(super) place: Place,
-    /// Secrets that its own expressions use.
+    /// The secrets that the step's own expressions read.
     pub(super) secrets: BTreeSet<String>,
-    /// How many steps before it are its group: those of a `parallel`.
+    /// For the wait step that ends a `parallel` block, the number of preceding steps in the block.
+    /// Otherwise 0.
     pub(super) beside: usize,
 }
 
@@ -33,7 +34,7 @@ impl ParsedStep {
     }
 }
 
-/// The step that a selector of the overlay means: by id, or by exact name.
+/// Returns the indexes of the steps that an overlay selector matches, by ID or else by exact name.
 pub(super) fn select(steps: &[ParsedStep], selector: &str) -> Vec<usize> {
     let wanted = fold_case(selector);
     let by = |test: &dyn Fn(&StepSpec) -> bool| {

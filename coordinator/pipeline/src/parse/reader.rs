@@ -1,5 +1,5 @@
-//! What every part of the parser needs: diagnostics, fields of mappings, texts
-//! whose expressions are checked.
+//! Shared helpers for the workflow parser: collecting diagnostics, reading the fields of mappings,
+//! and validating expressions in strings.
 
 use crate::Diagnostic;
 use crate::expression::parser::{self, Scope};
@@ -13,47 +13,48 @@ use super::names::{Suggestions, list};
 use super::reference::{Reference, tell_references};
 use super::yaml::{Kind, Node, Place};
 
-/// Most errors that are told. What GitHub tells.
+/// Maximum number of errors reported, as on GitHub.
 pub(super) const ERRORS_MAX: usize = 10;
 
-/// Most warnings that are told.
+/// Maximum number of warnings reported.
 pub(super) const WARNINGS_MAX: usize = 100;
 
-/// The most errors that are kept, of which the first in the file are shown. Further errors are only
-/// counted.
+/// Maximum number of errors stored. The earliest in file order are reported, and errors beyond this
+/// limit are only counted.
 const ERRORS_KEPT_MAX: usize = 50;
 
-/// The most expressions in a file that get an exact position, because finding one is slow. Further
-/// expressions get the position of their string.
+/// Maximum number of expressions per file that get an exact position, which is slow to compute.
+/// Further expressions use the position of their string.
 const PRECISE_PLACES_MAX: usize = 500;
 
-/// Longest message, characters. What GitHub tells.
+/// Maximum length of a message in characters, as on GitHub.
 const MESSAGE_MAX: usize = 500;
 
-/// Collects what is wrong with a file while it is read.
+/// Reads typed values from a file's YAML nodes and collects errors and warnings.
 #[derive(Debug, Default)]
 pub(super) struct Reader<'a> {
     pub(super) file: &'a str,
     lines: Vec<&'a str>,
     pub(super) errors: Vec<Diagnostic>,
     pub(super) warnings: Vec<Diagnostic>,
-    /// Of all expressions read so far.
+    /// The context references in all expressions read so far.
     pub(super) references: Vec<Reference>,
-    /// The commits of its actions, where a lock file has them.
+    /// The pinned action commits, if a lock file covers this workflow.
     pub(super) locked: Option<&'a Locked>,
     precise_places: usize,
     suggestions: Suggestions,
-    /// Errors beyond [`ERRORS_KEPT_MAX`].
+    /// The number of errors beyond [`ERRORS_KEPT_MAX`].
     more_errors: usize,
 }
 
-/// Where keys stand that GitHub does not know, and those of steps.
+/// The key under which Steading's own settings go. `STEP_EXTENSION_KEYS` lists those that apply to
+/// a step.
 const OWN: &str = "x-steading";
 const OWN_KEYS: [&str; 1] = ["cache"];
 pub(super) const CACHE_KEYS: &[&str] =
     &["inputs", "outputs", "env", "tools", "secrets", "network", "strict", "isolation"];
 
-/// The known keys of a mapping.
+/// The recognized entries of a YAML mapping.
 #[derive(Debug)]
 pub(super) struct Fields<'n> {
     pub(super) place: Place,
@@ -65,7 +66,7 @@ impl<'n> Fields<'n> {
         self.entries.iter().find(|(key, ..)| key == name).map(|(_, _, value)| *value)
     }
 
-    /// Where the key stands.
+    /// The source position of the key `name`.
     pub(super) fn key_place(&self, name: &str) -> Option<Place> {
         self.entries.iter().find(|(key, ..)| key == name).map(|(_, key, _)| key.place)
     }
@@ -80,7 +81,7 @@ impl<'a> Reader<'a> {
         self.error_with(place, message, "");
     }
 
-    /// An empty hint is none.
+    /// Records an error with a hint. An empty hint is omitted.
     pub(super) fn error_with(
         &mut self,
         place: Place,
@@ -107,7 +108,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Which of `known` was probably meant by `name`.
+    /// Returns a "did you mean" hint if one of `known` is close to `name`.
     pub(super) fn did_you_mean<S: AsRef<str>>(
         &self,
         name: &str,
@@ -116,7 +117,7 @@ impl<'a> Reader<'a> {
         self.suggestions.did_you_mean(name, known)
     }
 
-    /// The errors in the order of the file, the first ten of them, then the warnings.
+    /// Returns the first ten errors in file order, followed by the warnings.
     pub(super) fn into_errors(mut self) -> Vec<Diagnostic> {
         self.errors.sort_by_key(|error| (error.line, error.column));
         if self.errors.len() > ERRORS_MAX {
@@ -130,14 +131,14 @@ impl<'a> Reader<'a> {
         errors
     }
 
-    /// The warnings in the order of the file.
+    /// Returns the warnings in file order.
     pub(super) fn into_warnings(mut self) -> Vec<Diagnostic> {
         self.warnings.sort_by_key(|warning| (warning.line, warning.column));
         self.warnings
     }
 
-    /// The fields of a mapping. Keys that are not in `known` are errors, those in
-    /// `later` are said to be not supported yet.
+    /// Reads the fields of a mapping, and reports an error for each key that is not in `known`.
+    /// Keys in `later` are reported as not supported yet.
     pub(super) fn fields<'n>(
         &mut self,
         node: &'n Node,
@@ -194,7 +195,7 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// A sequence's items, or the one scalar that stands in its place.
+    /// Reads a sequence, treating a single scalar as a sequence of one item.
     pub(super) fn one_or_more<'n>(&mut self, node: &'n Node, what: &str) -> &'n [Node] {
         match &node.kind {
             Kind::Sequence(items) => items,
@@ -215,7 +216,7 @@ impl<'a> Reader<'a> {
         self.error_with(place, "an expression is not allowed here", "use a literal value");
     }
 
-    /// A scalar without expressions.
+    /// Reads a scalar that must not contain expressions.
     pub(super) fn literal(&mut self, node: &Node, what: &str) -> Option<String> {
         let Some(text) = node.text() else {
             self.wanted(node, what, "a string");
@@ -228,7 +229,7 @@ impl<'a> Reader<'a> {
         Some(text)
     }
 
-    /// A scalar without expressions that says something.
+    /// Reads a non-empty scalar that must not contain expressions.
     pub(super) fn name(&mut self, node: &Node, what: &str) -> Option<String> {
         let text = self.literal(node, what)?;
         if text.is_empty() {
@@ -238,7 +239,7 @@ impl<'a> Reader<'a> {
         Some(text)
     }
 
-    /// `true` or `false`, without expressions.
+    /// Reads a literal `true` or `false`.
     pub(super) fn literal_bool(&mut self, node: &Node, what: &str) -> Option<bool> {
         if let Kind::Scalar { value: Value::Bool(bool), .. } = node.kind {
             return Some(bool);
@@ -247,12 +248,12 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// The same of one of these keys; false unless it says so.
+    /// Reads the literal boolean under `key`. Defaults to false.
     pub(super) fn flag(&mut self, fields: &Fields<'_>, key: &str) -> bool {
         fields.get(key).and_then(|node| self.literal_bool(node, &format!("`{key}`"))) == Some(true)
     }
 
-    /// A key that may hold expressions, `${{ insert }}` among them.
+    /// Reads a mapping key that may contain expressions or be `${{ insert }}`.
     pub(super) fn computed_name(
         &mut self,
         node: &Node,
@@ -269,7 +270,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The one expression that a scalar is, without what is around it. Says nothing.
+    /// If the scalar is exactly one expression, returns its source without `${{ }}`. Reports no
+    /// diagnostics.
     pub(super) fn lone_expression(node: &Node) -> Option<String> {
         let text = node.text()?;
         match template::pieces(&text).as_deref() {
@@ -278,13 +280,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Literal strings, one or more.
+    /// Reads one or more non-empty literal strings.
     pub(super) fn names(&mut self, node: &Node, what: &str) -> Vec<String> {
         let items = self.one_or_more(node, what);
         items.iter().filter_map(|item| self.name(item, what)).collect()
     }
 
-    /// A scalar that may hold expressions.
+    /// Reads a scalar and validates any expressions in it.
     pub(super) fn text(&mut self, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {
         let Some(value) = node.text() else {
             self.wanted(node, what, "a string");
@@ -294,7 +296,7 @@ impl<'a> Reader<'a> {
         Some(node.place.text(value))
     }
 
-    /// Like [`Self::text`], and not empty.
+    /// Like [`Self::text`], but rejects an empty string.
     pub(super) fn full_text(&mut self, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {
         let text = self.text(node, what, allowed)?;
         if text.value.is_empty() {
@@ -304,14 +306,14 @@ impl<'a> Reader<'a> {
         Some(text)
     }
 
-    /// `true`, `false`, or one expression.
+    /// Reads `true`, `false` or a single expression.
     pub(super) fn bool_text(&mut self, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {
         self.typed_text(node, what, allowed, "`true`, `false` or an expression", |value| {
             matches!(value, Value::Bool(_))
         })
     }
 
-    /// A number, or one expression.
+    /// Reads a number or a single expression.
     pub(super) fn number_text(
         &mut self,
         node: &Node,
@@ -349,7 +351,7 @@ impl<'a> Reader<'a> {
         Some(text)
     }
 
-    /// An `if:`.
+    /// Reads and validates an `if:` condition.
     pub(super) fn condition(&mut self, node: &Node, allowed: Allowed) -> Option<Text> {
         let Some(value) = node.text() else {
             self.wanted(node, "`if`", "an expression");
@@ -401,7 +403,8 @@ impl<'a> Reader<'a> {
             Ok(Some(tree)) => {
                 tell_references(&tree, &mut |path, position, is_shown| {
                     let place = self.place_within(node, value, start + position);
-                    // If an expression does not name the secret it reads, the job gets all secrets.
+                    // If an expression does not name the secret that it reads, the job receives all
+                    // secrets.
                     if path[0] == "secrets" && path.get(1).is_none_or(|name| name == "*") {
                         let hint = "reference each secret by name, as in `secrets.NAME`";
                         self.warning(
@@ -444,8 +447,8 @@ impl<'a> Reader<'a> {
         self.error_with(place, format!("invalid expression: {}", error.message), hint);
     }
 
-    /// Where a character of a scalar stands in the file. The scalar's own place
-    /// where that cannot be told: in folded and escaped text.
+    /// Finds the source position of the character at `offset` in a scalar. Falls back to the start
+    /// of the scalar for folded or escaped text.
     fn place_within(&mut self, node: &Node, value: &str, offset: usize) -> Place {
         self.precise_places += 1;
         if self.precise_places > PRECISE_PLACES_MAX {
@@ -458,7 +461,7 @@ impl<'a> Reader<'a> {
         if block {
             let first = usize::try_from(node.place.line).unwrap_or(0);
             let source = value.lines().nth(lines).unwrap_or_default();
-            // The scanner names the first line of the text, or the one with the `|`.
+            // The YAML scanner reports either the first line of the text or the line with the `|`.
             for line in [first + lines, first + lines + 1] {
                 let Some(text) = self.lines.get(line.wrapping_sub(1)) else { continue };
                 if text.trim_start() == source.trim_start() && !source.trim().is_empty() {

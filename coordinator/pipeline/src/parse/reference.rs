@@ -1,23 +1,25 @@
-//! What the expressions of a file refer to.
+//! Extracts context references from expressions, for use by the lints.
 
 use super::yaml::Place;
 use crate::expression::Value;
 use crate::expression::parser::Expr;
 
-/// A context and the properties behind it, as an expression names them:
-/// `github.event.head_commit.message`. `*` stands for a filter or a computed index.
+/// A context path that an expression reads, such as `github.event.head_commit.message`. `*`
+/// represents a filter or a computed index.
 #[derive(Clone, Debug)]
 pub(super) struct Reference {
     pub(super) path: Vec<String>,
     pub(super) place: Place,
-    /// Its text can be in what the expression gives: it is more than compared.
+    /// True if the referenced text can appear in the expression's result, rather than only being
+    /// tested.
     pub(super) is_shown: bool,
 }
 
-/// Hears of a reference: its path, its position in the expression, and whether it is shown.
+/// A callback that receives a reference's path, its offset in the expression, and whether its text
+/// can reach the result.
 type Found<'a> = dyn FnMut(Vec<String>, usize, bool) + 'a;
 
-/// Tells the references of a tree: the longest of each chain.
+/// Calls `found` for each reference in `tree`. Only the full path of each access chain is reported.
 pub(super) fn tell_references(tree: &Expr, found: &mut Found<'_>) {
     collect(tree, false, true, found);
 }
@@ -40,7 +42,7 @@ fn collect(tree: &Expr, within_longer: bool, is_shown: bool, found: &mut Found<'
             collect(left, false, false, found);
             collect(right, false, false, found);
         }
-        // Of those before the last one only what counts as false is given.
+        // An operand of `&&` other than the last reaches the result only if it is falsy.
         Expr::All(nodes) => {
             for (at, node) in nodes.iter().enumerate() {
                 collect(node, false, is_shown && at + 1 == nodes.len(), found);

@@ -1,10 +1,10 @@
-//! `permissions:` and `cache-mode:`.
+//! Parses `permissions:` and `cache-mode:`.
 
 use super::names::list;
 use super::reader::{Fields, Reader};
 use crate::rights::{CacheMode, Level, Permissions, SCOPES};
 
-/// `permissions:` of a pipeline or a job.
+/// Parses the `permissions:` of a workflow or job.
 pub(super) fn permissions(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Permissions> {
     let node = fields.get("permissions")?;
     if let Some(text) = node.text() {
@@ -43,7 +43,7 @@ pub(super) fn permissions(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Optio
     Some(permissions)
 }
 
-/// `cache-mode:` of a pipeline or a job.
+/// Parses the `cache-mode:` of a workflow or job.
 pub(super) fn cache_mode(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<CacheMode> {
     let node = fields.get("cache-mode")?;
     let text = reader.name(node, "`cache-mode`")?;

@@ -1,4 +1,4 @@
-//! `steps:`.
+//! Parses the `steps:` of a job or composite action.
 
 mod control;
 
@@ -30,14 +30,15 @@ const COMPOSITE: &[&str] = &["name", "id", "if", "env", "continue-on-error"];
 const RUN: &[&str] = &["run", "shell", "working-directory"];
 const USES: &[&str] = &["uses", "with"];
 
-/// Longest id of a step or job, characters. What GitHub accepts.
+/// GitHub's limit on the length of a step or job ID, in characters.
 pub(super) const ID_CHARS_MAX: usize = 100;
 
-/// Where steps stand, and so what they may say.
+/// The kind of definition that contains a step, which determines the valid keys and contexts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Home {
     Job,
-    /// A composite action: a step there has fewer keys and contexts, and names its shell.
+    /// A composite action. Its steps have fewer keys and contexts, and `run` steps must specify a
+    /// shell.
     Composite,
 }
 
@@ -49,7 +50,7 @@ impl Home {
         }
     }
 
-    /// For all but `if`.
+    /// The contexts and functions available in every key except `if`.
     const fn texts(self) -> allowed::Allowed {
         match self {
             Self::Job => allowed::STEP,
@@ -116,7 +117,8 @@ fn step(reader: &mut Reader<'_>, node: &Node, names: &mut Names, home: Home) -> 
     Some(ParsedStep { secrets, ..ParsedStep::new(spec, node.place) })
 }
 
-/// `explained`: an error of the step's keys has been told, so that a missing one needs no other.
+/// Parses the `run` or `uses` part of a step. `explained` is true if an invalid key was already
+/// reported, which suppresses the error for a missing `run` or `uses`.
 fn kind(
     reader: &mut Reader<'_>,
     fields: &Fields<'_>,
@@ -149,7 +151,8 @@ fn kind(
             let shell =
                 fields.get("shell").and_then(|node| reader.full_text(node, "`shell`", texts));
             match (&shell, fields.get("shell")) {
-                // An action has steps for systems that are not here, behind their `if`.
+                // Check the shell only in jobs. An action may have steps for other operating
+                // systems, guarded by an `if`.
                 (Some(shell), Some(node)) if home == Home::Job => {
                     check_shell(reader, node, &shell.value);
                 }
@@ -172,7 +175,7 @@ fn kind(
             check_action(reader, uses, &action);
             let first = reader.references.len();
             let with = fields.get("with").map(|node| env(reader, node, texts));
-            // Its input is a script.
+            // The input of `actions/github-script` is a script, so it is open to injection too.
             if action.to_ascii_lowercase().starts_with("actions/github-script@") {
                 lint::injections(reader, first);
             }
@@ -187,7 +190,7 @@ fn misplaced(reader: &mut Reader<'_>, fields: &Fields<'_>, name: &str, beside: &
     }
 }
 
-/// A shell that the agent knows, a template with `{0}`, or an expression.
+/// Checks that `shell` is a known shell, a command template with `{0}`, or an expression.
 pub(super) fn check_shell(reader: &mut Reader<'_>, node: &Node, shell: &str) {
     const KNOWN: &[&str] = &["bash", "sh", "python", "pwsh"];
     const ELSEWHERE: &[&str] = &["cmd", "powershell"];
@@ -209,7 +212,7 @@ pub(super) fn check_shell(reader: &mut Reader<'_>, node: &Node, shell: &str) {
     );
 }
 
-/// Says what is wrong with the name of an action.
+/// Validates and lints an action reference.
 fn check_action(reader: &mut Reader<'_>, node: &Node, action: &str) {
     match action.parse() {
         Ok(ActionReference::Remote(remote)) => lint::unpinned(reader, node.place, &remote),
@@ -221,8 +224,8 @@ fn check_action(reader: &mut Reader<'_>, node: &Node, action: &str) {
     }
 }
 
-/// A mapping from names to texts: `env` and `with`. Names may be computed, and all of it may
-/// come from one expression.
+/// Parses an `env` or `with` mapping. Names may contain expressions, and a single expression may
+/// supply the whole mapping.
 pub(super) fn env(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowed) -> EnvLayer {
     const WHAT: &str = "`env` or `with`";
     if Reader::lone_expression(node).is_some() {
@@ -260,7 +263,7 @@ fn id(reader: &mut Reader<'_>, node: &Node, names: &mut Names) -> Option<String>
     Some(id)
 }
 
-/// Whether it may be the id of a step or job; says what is wrong.
+/// Validates a step or job ID. Reports an error and returns false if the ID is invalid.
 pub(super) fn check_id(reader: &mut Reader<'_>, node: &Node, id: &str) -> bool {
     let hint =
         "an id must start with a letter or `_` and contain only letters, digits, `_` and `-`";
@@ -278,10 +281,11 @@ pub(super) fn check_id(reader: &mut Reader<'_>, node: &Node, id: &str) -> bool {
     false
 }
 
-/// Steps without an id get `__run`, `__actions_checkout`, and on collision a count: `__run_2`.
+/// Generates IDs such as `__run` and `__actions_checkout` for steps without one. Duplicates get a
+/// numeric suffix, as in `__run_2`.
 fn make_up_ids(steps: &mut [ParsedStep], names: &mut Names) {
     let specs = steps.iter_mut().map(|step| &mut step.spec);
-    // Up to these numbers all are taken.
+    // The highest suffix used so far for each base name.
     let mut counts = BTreeMap::new();
     for step in specs.filter(|step| step.id.is_empty()) {
         let base = match &step.kind {
@@ -301,7 +305,8 @@ fn make_up_ids(steps: &mut [ParsedStep], names: &mut Names) {
     }
 }
 
-/// An action's repository or image, with only what an id may have.
+/// Derives an ID from an action's repository or image, replacing characters that are invalid in
+/// IDs.
 fn action_id(action: &str) -> String {
     let repository;
     let name = if ["./", ".\\", "$/"].iter().any(|start| action.starts_with(start)) {

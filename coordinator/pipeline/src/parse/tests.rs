@@ -1,4 +1,4 @@
-//! What the parser says of good, bad and strange pipelines.
+//! Tests the workflow parser's output and diagnostics for valid, invalid and pathological files.
 
 mod action;
 mod calls;
@@ -346,7 +346,7 @@ fn files_that_are_no_text_or_too_large_are_refused() {
     );
 }
 
-/// As YAML's own rules do not have it, and what others read takes.
+/// The YAML specification forbids this indentation, but other parsers accept it.
 #[test]
 fn within_brackets_and_quotes_a_line_may_begin_anywhere() {
     let text = "on: push
@@ -433,7 +433,7 @@ jobs: {a: {runs-on: x, steps: []}}
     assert_eq!(defaults, [Some("a".into()), Some(true.into()), Some("3".into()), None]);
 }
 
-/// A bit of everything. ASCII, so that it can be cut anywhere.
+/// A workflow that uses most features. It is pure ASCII, so tests can cut it at any byte.
 const WHOLE: &str = "name: all
 on:
   push: {branches: [main]}
@@ -479,7 +479,7 @@ fn the_whole_pipeline_is_good() {
     good(WHOLE);
 }
 
-/// Wants exactly one error.
+/// Asserts that parsing fails with exactly the expected error.
 fn check(text: &str, wanted: &str) {
     match parse("ci.yml", text.as_bytes(), None) {
         Ok(_) => panic!("accepted, want: {wanted}\n{text}"),

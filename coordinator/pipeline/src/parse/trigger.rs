@@ -1,4 +1,4 @@
-//! `on:`: events, their filters, the inputs of manual and called runs.
+//! Parses `on:`, including event filters and the inputs of `workflow_dispatch` and `workflow_call`.
 
 use super::names::{Names, list};
 use super::reader::{Fields, Reader};
@@ -9,7 +9,8 @@ use crate::expression::template::has_expression;
 use crate::glob::PATTERN_CHARS_MAX;
 use crate::pipeline::{EventFilter, Input, InputKind, Trigger};
 
-/// An event: its name, the activity types it knows, the filters it takes besides `types`.
+/// The schema of an event: its name, its activity types, and the filters that it accepts besides
+/// `types`.
 struct Event {
     name: &'static str,
     types: &'static [&'static str],
@@ -89,7 +90,8 @@ const DISCUSSION: &[&str] = &[
 ];
 const CHANGES: &[&str] = &["created", "edited", "deleted"];
 
-/// Every event of the pinned dialect. Those with keys of their own are read apart.
+/// All events in the pinned dialect. `schedule`, `workflow_dispatch` and `workflow_call` have their
+/// own keys, which are parsed separately.
 const EVENTS: &[Event] = &[
     event("branch_protection_rule", CHANGES, &[]),
     event("check_run", &["completed", "created", "rerequested", "requested_action"], &[]),
@@ -142,7 +144,7 @@ const EVENTS: &[Event] = &[
     ),
 ];
 
-/// Reads `on:`.
+/// Parses `on:` in any of its forms: a single event, a list or a mapping.
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Vec<Trigger> {
     match &node.kind {
         Kind::Mapping(entries) => {
@@ -159,7 +161,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Vec<Trigger> {
     }
 }
 
-/// Whether GitHub has an event of this name.
+/// Whether `name` is a GitHub Actions event.
 pub fn is_event(name: &str) -> bool {
     EVENTS.iter().any(|event| event.name == name)
 }
@@ -173,7 +175,7 @@ fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Optio
         return None;
     };
     let mut trigger = Trigger { event: text, ..Trigger::default() };
-    // `push:` without anything after it is the bare event.
+    // `push:` with no value is the event without filters.
     let mut config = config.filter(|config| !config.is_null()).cloned();
     config.iter_mut().filter(|_| known.name != "workflow_call").for_each(spell);
     match (known.name, &config) {
@@ -189,7 +191,8 @@ fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Optio
     Some(trigger)
 }
 
-/// Makes texts of numbers: the branch `3.10` is not `3.1`. GitHub's schema has `coerce-raw` for `on`.
+/// Replaces numbers with their source text, so that the branch `3.10` does not become `3.1`.
+/// GitHub's schema does the same for `on` with `coerce-raw`.
 fn spell(node: &mut Node) {
     match &mut node.kind {
         Kind::Scalar { value, digits: Some(digits), .. } => *value = Value::string(&**digits),
@@ -199,11 +202,14 @@ fn spell(node: &mut Node) {
     }
 }
 
-/// Most keys of one mapping that are passed over.
+/// Maximum number of unknown keys that are tolerated in one mapping.
 const IGNORED_MAX: usize = 20;
 
-/// Below an event GitHub passes over what it does not know, and many workflows have such keys. `inputs` stays a
-/// mistake, as in the conformance cases of GitHub's language services; and `<<`, which may hold the filters.
+/// Reads a mapping under an event, with warnings instead of errors for unknown keys. GitHub ignores
+/// such keys, and many workflows have them.
+///
+/// Two keys remain errors: a misplaced `inputs`, as in the conformance tests of GitHub's language
+/// services, and `<<`, which may hide filters.
 fn lenient<'n>(
     reader: &mut Reader<'_>,
     node: &'n Node,
@@ -234,7 +240,8 @@ fn filters(reader: &mut Reader<'_>, event: &Event, config: &Node, trigger: &mut 
     let Some(fields) = lenient(reader, config, &what, &known) else { return };
     for name in known {
         let Some(node) = fields.get(name) else { continue };
-        // Nothing is no filter; but a workflow that means tags alone must not start on branches.
+        // An empty filter is ignored. The exception is `tags` without `branches`, because a
+        // workflow meant only for tags must not start on branches.
         if node.is_null() && (name != "tags" || fields.get("branches").is_some()) {
             let place = fields.key_place(name).unwrap_or(node.place);
             reader.warning(place, format!("`{name}` is empty and has no effect"), "remove the key");
@@ -268,7 +275,7 @@ fn check_types(reader: &mut Reader<'_>, event: &Event, node: &Node, types: &[Str
     }
 }
 
-/// A filter and its `-ignore` exclude each other.
+/// Warns if a filter and its `-ignore` counterpart are both set.
 fn one_of(reader: &mut Reader<'_>, fields: &Fields<'_>, what: &str) {
     for (name, ignore) in
         [("branches", "branches-ignore"), ("tags", "tags-ignore"), ("paths", "paths-ignore")]
@@ -312,7 +319,7 @@ fn schedule(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     }
 }
 
-/// Whether it has the shape of a cron pattern.
+/// Whether `text` has five fields that use only cron characters.
 fn is_cron(text: &str) -> bool {
     let fields: Vec<&str> = text.split_whitespace().collect();
     let good = |c: char| c.is_ascii_alphanumeric() || "*/,-?#".contains(c);
@@ -397,7 +404,7 @@ fn input(
         None => InputKind::String,
     };
     let description = fields.get("description").and_then(Node::text).unwrap_or_default();
-    // Of a form only GitHub's editor minds quotes.
+    // For `workflow_dispatch`, GitHub accepts a quoted boolean. Only its editor flags the quotes.
     let required = match fields.get("required").and_then(Node::text).as_deref() {
         Some(text @ ("true" | "false")) if !called => text == "true",
         _ => reader.flag(fields, "required"),
@@ -435,7 +442,7 @@ fn input_kind(reader: &mut Reader<'_>, node: &Node, called: bool) -> Option<Inpu
         reader.error_with(node.place, message, hint);
         return None;
     }
-    // GitHub takes any, and shows a field for text.
+    // GitHub accepts any type name, and shows a text field for unknown types.
     let hint = "the input is treated as `string`; the other types are `boolean`, `number`, \
                 `choice` and `environment`";
     reader.warning(node.place, message, hint);

@@ -1,4 +1,4 @@
-//! YAML into a tree with positions. Bounded in size, depth and what aliases unfold to.
+//! Parses YAML into a tree with source positions, with limits on size, depth and alias expansion.
 
 mod source;
 
@@ -10,27 +10,28 @@ use self::source::Source;
 use crate::expression::{Value, fold_case};
 use crate::job::Text;
 
-/// Deepest nesting of collections. What GitHub accepts.
+/// Maximum nesting depth of collections, as on GitHub.
 const DEPTH_MAX: usize = 50;
 
-/// Most nodes, those that aliases repeat counted as often as they are repeated.
-/// No file of [`steading_model::limits::PIPELINE_BYTES_MAX`] that people write has half as many.
+/// Maximum number of nodes after alias expansion. A hand-written file within
+/// [`steading_model::limits::PIPELINE_BYTES_MAX`] has fewer than half as many.
 const NODES_MAX: usize = 300_000;
 
-/// Most bytes of text, counted like [`NODES_MAX`]. What GitHub accepts.
+/// Maximum bytes of text after alias expansion, as on GitHub.
 const TEXT_BYTES_MAX: usize = 10 << 20;
 
-/// What the parser says of lines within brackets or quotes that stand left of what they belong to.
+/// Part of the YAML library's error message for an under-indented line inside brackets or quotes.
 const INDENTATION: &str = "invalid indentation";
 
-/// What it says where it wants a space.
+/// Part of the YAML library's error message for a comment without a preceding space.
 const SPACE: &str = "comments must be separated";
 
-/// Most of them in a file, and how far they are moved to the right.
+/// Maximum number of lines per file that are repaired to work around these errors. An
+/// under-indented line is shifted right by `MOVED_BY` columns.
 const MOVED_MAX: usize = 100;
 const MOVED_BY: u32 = 100;
 
-/// A place in a file; line and column count from 1.
+/// A source position, with 1-based line and column.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) line: u32,
@@ -43,38 +44,38 @@ impl Place {
         Self { line: number(line), column: number(column) }
     }
 
-    /// `value`, as written here.
+    /// Creates a `Text` located at this position.
     pub(super) fn text(self, value: String) -> Text {
         Text { value, line: self.line, column: self.column }
     }
 }
 
-/// A value and where it begins.
+/// A YAML value and its start position.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) kind: Kind,
     pub(super) place: Place,
-    /// Nodes below and this one.
+    /// The number of nodes in this subtree, including this node.
     nodes: usize,
-    /// Bytes of text in them.
+    /// The bytes of scalar text in this subtree.
     bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Kind {
     Scalar {
-        /// Resolved by YAML 1.2's core schema: never an array or object.
+        /// The value according to the YAML 1.2 core schema. Never an array or object.
         value: Value,
-        /// Written as a literal block (`|`): its lines are lines of the file.
+        /// True for a literal block (`|`), whose lines correspond to lines in the file.
         block: bool,
-        /// Of a number, how it is written: `3.10`.
+        /// For a number, its source text, such as `3.10`.
         digits: Option<Box<str>>,
     },
     Sequence(Vec<Node>),
     Mapping(Vec<(Node, Node)>),
 }
 
-/// Why a text is no tree.
+/// A YAML syntax error or an exceeded limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct YamlError {
     pub(super) place: Place,
@@ -83,12 +84,13 @@ pub(super) struct YamlError {
 }
 
 impl Node {
-    /// About how long its text would be without aliases.
+    /// Approximate size of this node's source text with all aliases expanded.
     pub(super) fn unfolded_bytes(&self) -> usize {
         self.bytes + self.nodes * ": ".len()
     }
 
-    /// The text of a scalar, numbers and booleans as GitHub writes them.
+    /// Returns a scalar as a string, formatting numbers and booleans as GitHub does. Returns `None`
+    /// for collections.
     pub(super) fn text(&self) -> Option<String> {
         match &self.kind {
             Kind::Scalar { value, .. } => Some(value.to_text()),
@@ -96,7 +98,7 @@ impl Node {
         }
     }
 
-    /// The entries of a mapping; of anything else none.
+    /// Returns a mapping's entries, or an empty slice for any other node.
     pub(super) fn members(&self) -> &[(Self, Self)] {
         match &self.kind {
             Kind::Mapping(entries) => entries,
@@ -104,7 +106,7 @@ impl Node {
         }
     }
 
-    /// The value of this key, if it is a mapping that has it.
+    /// Looks up a key. Returns `None` if the key is missing or the node is not a mapping.
     pub(super) fn member(&self, name: &str) -> Option<&Self> {
         let found = self.members().iter().find(|(key, _)| key.text().as_deref() == Some(name));
         found.map(|(_, value)| value)
@@ -126,7 +128,7 @@ impl Node {
         matches!(self.kind, Kind::Scalar { value: Value::Null, .. })
     }
 
-    /// What it is, for messages.
+    /// Describes the node's type for error messages.
     pub(super) fn describe(&self) -> &'static str {
         match &self.kind {
             Kind::Scalar { value: Value::Null, .. } => "an empty value",
@@ -139,11 +141,11 @@ impl Node {
     }
 }
 
-/// Reads one document; `None` where there is nothing but comments.
+/// Parses one YAML document. Returns `None` if the text contains only comments or whitespace.
 ///
 /// # Errors
 ///
-/// The first thing that is wrong, and where.
+/// Returns the first error and its position.
 pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
     let mut lines: Option<Vec<String>> = None;
     let (mut moved, mut spaced) = (BTreeSet::new(), 0);
@@ -151,14 +153,15 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
     loop {
         let now = lines.as_ref().map(|lines| lines.concat());
         match read_as_is(now.as_deref().unwrap_or(text)) {
-            // Within brackets and quotes indentation means nothing, and other parsers ask for none.
+            // Other parsers ignore indentation inside brackets and quotes, so indent the line and
+            // retry.
             Err(error)
                 if error.message.contains(INDENTATION) && moved.len() + spaced < MOVED_MAX =>
             {
                 let mut line = error.place.line;
                 first.get_or_insert_with(|| error.clone());
                 if error.message.contains("quoted") {
-                    // Where the quotes begin: one of their next lines is meant.
+                    // The error points at the opening quote, but the offending line is a later one.
                     line += 1;
                     while moved.contains(&line) {
                         line += 1;
@@ -173,7 +176,8 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
                 };
                 line.insert_str(0, &" ".repeat(MOVED_BY as usize));
             }
-            // Nor do they mind a comment right behind a quote or a bracket.
+            // Other parsers also accept a comment directly after a quote or bracket, so insert a
+            // space and retry.
             Err(error) if error.message.contains(SPACE) && moved.len() + spaced < MOVED_MAX => {
                 spaced += 1;
                 let lines = lines.get_or_insert_with(|| in_lines(text));
@@ -182,11 +186,12 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
                     return Err(first.unwrap_or(error));
                 }
             }
-            // All brackets and quotes before it were closed.
+            // This error is unrelated to the repairs, because all earlier brackets and quotes were
+            // closed.
             Err(error) if is_its_own(&error) && moved.last() < Some(&error.place.line) => {
                 return Err(error);
             }
-            // Lines that were moved for nothing may have made another one.
+            // Prefer the original error, because an unnecessary repair may have caused this one.
             Err(error) => return Err(first.unwrap_or(error)),
             Ok(mut root) => {
                 if let Some(root) = root.as_mut().filter(|_| !moved.is_empty()) {
@@ -206,13 +211,13 @@ fn in_lines(text: &str) -> Vec<String> {
     text.split_inclusive('\n').map(str::to_owned).collect()
 }
 
-/// Before the comment at this column. None: there is none.
+/// Inserts a space before the comment at `column`. Returns `None` if no comment starts there.
 fn put_space(line: &mut String, column: u32) -> Option<()> {
     let (at, found) = line.char_indices().nth((column as usize).checked_sub(1)?)?;
     (found == '#').then(|| line.insert(at, ' '))
 }
 
-/// Where something is that was found behind spaces of this module's.
+/// Maps a position in the repaired text back to the original file.
 fn put_back(place: Place, moved: &BTreeSet<u32>) -> Place {
     let by = if moved.contains(&place.line) { MOVED_BY } else { 0 };
     Place { column: place.column.saturating_sub(by).max(1), ..place }
@@ -220,13 +225,13 @@ fn put_back(place: Place, moved: &BTreeSet<u32>) -> Place {
 
 const NOT_YAML: &str = "invalid YAML";
 
-/// What the parser says of a `: ` within a text.
+/// Part of the YAML library's error message for `: ` inside an unquoted string.
 const IN_TEXT: &str = "mapping values are not allowed";
 
 fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
     let (mut builder, source) = (Builder::default(), Source::new(text));
     let text = &*source.text;
-    // The scanner ends the last line of a block even where the file does not.
+    // The scanner adds a final newline to a block scalar even if the file has none.
     let open_end = if text.ends_with('\n') { usize::MAX } else { text.chars().count() };
     for event in Parser::new_from_str(text) {
         let (mut event, span) = event.map_err(|error| YamlError {
@@ -277,7 +282,7 @@ struct Builder {
     bytes: usize,
 }
 
-/// A collection whose end has not come.
+/// A sequence or mapping that is still being parsed.
 struct Open {
     place: Place,
     anchor: usize,
@@ -354,13 +359,14 @@ impl Builder {
                 (Kind::Mapping(entries), nodes, bytes)
             }
         };
-        // What is inside was counted when it was put there.
+        // The children are already counted, so subtract them before `put` counts the whole
+        // collection.
         self.nodes -= nodes.min(self.nodes);
         self.bytes -= bytes.min(self.bytes);
         self.put(Node { kind, place, nodes: nodes + 1, bytes }, anchor)
     }
 
-    /// Puts a finished node where it belongs.
+    /// Adds a finished node to its parent, enforcing the size limits.
     fn put(&mut self, node: Node, anchor: usize) -> Result<(), YamlError> {
         let place = node.place;
         self.nodes += node.nodes;
@@ -376,7 +382,8 @@ impl Builder {
             });
         }
         if anchor > 0 {
-            // An anchor keeps a copy, and copies of copies are how small files grow large.
+            // An anchor stores a copy of the node. Count the copy, because nested copies let a
+            // small file expand enormously.
             self.nodes += node.nodes;
             self.bytes += node.bytes;
             self.anchors.insert(anchor, node.clone());
@@ -400,7 +407,7 @@ fn sum<'a>(nodes: impl Iterator<Item = &'a Node>) -> (usize, usize) {
     nodes.fold((0, 0), |(count, bytes), node| (count + node.nodes, bytes + node.bytes))
 }
 
-/// Keys are scalars and differ in more than case.
+/// Checks that a mapping key is a scalar and is unique, ignoring case.
 fn check_key(key: &Node, keys: &mut BTreeSet<String>) -> Result<(), YamlError> {
     let Some(text) = key.text() else {
         return Err(fail(
@@ -418,7 +425,7 @@ fn check_key(key: &Node, keys: &mut BTreeSet<String>) -> Result<(), YamlError> {
     Ok(())
 }
 
-/// `tag:yaml.org,2002:` and what follows it.
+/// Returns the part of a core schema tag after `tag:yaml.org,2002:`.
 fn core_tag(tag: &Tag) -> Option<&str> {
     const CORE: &str = "tag:yaml.org,2002:";
     if tag.handle == CORE {
@@ -437,12 +444,13 @@ fn check_tag(tag: Option<&Tag>, wanted: &str, place: Place) -> Result<(), YamlEr
 
 fn unknown_tag(tag: &Tag, place: Place) -> YamlError {
     let message = format!("the tag `{}{}` is not supported", tag.handle, tag.suffix);
-    // Also `!` alone, which YAML would drop: `run: ! grep` would mean the opposite.
+    // A bare `!` is rejected too. YAML would drop it, which would invert the meaning of
+    // `run: ! grep`.
     let hint = "YAML reads a leading `!` as a tag; put the value in quotes";
     YamlError { place, message, hint: Some(hint) }
 }
 
-/// The value of a scalar by the core schema of YAML 1.2, or by its tag.
+/// Resolves a scalar's value from its tag, or else by the YAML 1.2 core schema.
 fn resolve(
     text: &str,
     style: ScalarStyle,
@@ -485,8 +493,8 @@ fn core_value(text: &str) -> Value {
     }
 }
 
-/// Decimal, hexadecimal, octal or with a fraction, as the core schema writes them:
-/// neither space around it nor the names of what is no number.
+/// Parses a decimal, fractional, hexadecimal or octal number in the core schema's syntax. Rejects
+/// whitespace and words such as `NaN` and `Infinity`.
 fn core_number(text: &str) -> Option<f64> {
     let begins = text.strip_prefix(['+', '-']).unwrap_or(text);
     if !begins.starts_with(|c: char| c.is_ascii_digit() || c == '.') {

@@ -1,4 +1,4 @@
-//! What the legs of a job have alike: nearly all that they are told.
+//! Builds the part of a job spec that all legs of a matrix share, which is nearly all of it.
 
 use std::collections::BTreeSet;
 
@@ -10,9 +10,9 @@ use crate::job::{EnvLayer, JobSpec, SecretScope, Text};
 use crate::pipeline::Job;
 use crate::stored::Shared;
 
-/// What the specs of a job's legs have alike.
+/// The spec fields that are identical for all legs of a job.
 pub(super) struct Alike {
-    /// Each with its place in the spec, a JSON pointer.
+    /// Each shared value, with the JSON pointer to its location in the spec.
     members: Vec<(String, Shared)>,
     env_layers: usize,
     reads_secrets: Option<BTreeSet<String>>,
@@ -21,12 +21,12 @@ pub(super) struct Alike {
 }
 
 impl Alike {
-    /// Whether some of it is blobs of their own.
+    /// Whether any shared value is stored as a separate blob.
     pub(super) fn has_parts(&self) -> bool {
         self.members.iter().any(|(_, shared)| matches!(shared, Shared::Part(_)))
     }
 
-    /// The document of a spec that holds what its leg has for itself.
+    /// Serializes a leg's spec by combining its own fields with the shared fields.
     pub(super) fn write(&self, own: JobSpec) -> Result<Vec<u8>, String> {
         let env = vec![EnvLayer::new(); self.env_layers];
         let own = JobSpec { env, reads_secrets: self.reads_secrets.clone(), ..own };
@@ -37,7 +37,8 @@ impl Alike {
 impl<'a> Planner<'a> {
     pub(super) fn alike(&self, job: &'a Job, needs: &Value, legs: usize) -> Result<Alike, String> {
         let (ledger, submission) = (&self.ledger, self.submission);
-        // The workflow's `env`, then the submission's, then the job's: later wins.
+        // The `env` of the workflow, the submission and the job, in that order. Later layers
+        // override earlier layers.
         let mut env = Vec::new();
         if !self.pipeline.env.is_empty() {
             env.push(ledger.share(&self.pipeline.env, legs)?);
@@ -78,12 +79,14 @@ impl<'a> Planner<'a> {
         Ok(Alike { members, env_layers, reads_secrets, secrets_given })
     }
 
-    /// The secrets that the job names, in lower case; `None` where nobody can tell.
+    /// Lowercase names of the secrets that the job reads, or `None` if they cannot be determined
+    /// statically.
     fn reads_secrets(&self, job: &Job) -> Option<BTreeSet<String>> {
         let url = job.environment.as_ref().and_then(|environment| environment.url.as_ref());
         let defaults = [&job.defaults, &self.pipeline.defaults];
         let defaults = defaults.map(|defaults| (&defaults.shell, &defaults.working_directory));
-        // All that an agent evaluates, whatever a later version adds to a step.
+        // Scan everything that an agent evaluates. Serializing whole steps also covers fields added
+        // in later versions.
         let services = job.services.iter().map(|(_, service)| service);
         let containers: Vec<_> =
             job.container.iter().chain(services).map(|one| &one.spec).collect();

@@ -1,4 +1,4 @@
-//! What a person's machine leaves out.
+//! Decides which jobs a local run (`stead run`) excludes, and suggests options to include them.
 
 use std::collections::BTreeSet;
 
@@ -12,11 +12,12 @@ use crate::job::OWN_LABELS;
 use crate::parse::meant_by;
 use crate::pipeline::Job;
 
-/// What the labels of GitHub's machines begin with that are not Linux.
+/// Prefixes of the labels of GitHub's non-Linux runners.
 const OTHER_SYSTEMS: [&str; 2] = ["windows", "macos"];
 
 impl Planner<'_> {
-    /// What to do on a person's machine with a job whose environment they have not named.
+    /// In a local run, excludes a job whose environment the user has not allowed with
+    /// `--environment`.
     pub(super) fn stranger(&self, name: &str) -> Option<Verdict> {
         let Site::Alone(alone) = self.submission.site else { return None };
         let is_named = alone.environments.iter().any(|one| fold_case(one) == fold_case(name));
@@ -27,11 +28,12 @@ impl Planner<'_> {
         })
     }
 
-    /// What to do with a job that runs elsewhere than on a person's machine: no other one will come.
+    /// In a local run, excludes a job that requires labels which the machine lacks, because no
+    /// other agent will ever join.
     ///
     /// # Errors
     ///
-    /// A label is mistyped: left out, its job would let the run succeed.
+    /// Fails if a label looks like a typo. Excluding the job would let the run succeed by mistake.
     pub(super) fn foreign(&self, wanted: &[String]) -> Result<Option<Verdict>, String> {
         let Site::Alone(alone) = self.submission.site else { return Ok(None) };
         let has = |label: &str| alone.labels.iter().any(|one| one.eq_ignore_ascii_case(label));
@@ -47,7 +49,8 @@ impl Planner<'_> {
             ));
         }
         let (named, given) = (missing.join("`, `"), missing.join(","));
-        // It would pass here for a system that it was not tried on.
+        // Do not suggest `--labels` for another operating system. The job would appear to pass on a
+        // system that it never ran on.
         let is_other =
             |label: &&str| OTHER_SYSTEMS.iter().any(|it| label.to_lowercase().starts_with(it));
         let hint = match missing.iter().any(is_other) {
@@ -59,8 +62,9 @@ impl Planner<'_> {
         ))))
     }
 
-    /// For what needs these jobs, of whose legs some run here: the words with which it would not miss the others. None where
-    /// one of them would still be left out for a reason of its own.
+    /// Suggests the `--matrix` options that select only the local legs of the excluded jobs, so
+    /// that their dependents can run. Returns `None` if one of those jobs would still be excluded
+    /// for another reason.
     pub(super) fn own_legs<'j>(
         &self,
         results: &Results<'_>,
@@ -81,7 +85,8 @@ impl Planner<'_> {
         if keys.is_empty() {
             return None;
         }
-        // Other jobs with such a key keep their legs.
+        // Also list the values of other jobs with the same matrix key, so that those jobs keep
+        // their legs.
         let own = keys.iter().flat_map(|key| self.pipeline.jobs.iter().map(move |job| (*key, job)));
         let own = own.map(|(key, job)| match self.legs_here(job).filter(|it| it.0 == key) {
             Some((_, own, _)) => (key, own),
@@ -95,7 +100,8 @@ impl Planner<'_> {
         Some(format!("; pass `{words}` to run it after the local matrix jobs"))
     }
 
-    /// The key of its matrix that says where a job runs, the values with which that is here, and the others.
+    /// Finds the matrix key that a job's `runs-on` reads. Returns the key, the values that match
+    /// this machine, and the other values.
     fn legs_here<'j>(&self, job: &'j Job) -> Option<(&'j str, Vec<String>, Vec<String>)> {
         let Site::Alone(alone) = self.submission.site else { return None };
         let (before, key, after) = job.runs_on.labels.iter().find_map(|it| {

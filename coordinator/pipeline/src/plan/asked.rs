@@ -4,9 +4,9 @@
 //!
 //! Every job named by `--job` must run, and so must at least one job for each `--matrix` value.
 //! Without those options, it is enough that any job runs. A requested job counts as missed only if
-//! it was excluded from the run, and not if its `if` skipped it. `refusal.rs` distinguishes the two
-//! cases. A job downstream of a failed job does not count as missed, because the check runs again
-//! when the failed job is retried.
+//! it was excluded from the run, and not if its `if` skipped it. `condition_verdict` distinguishes
+//! the two cases. A job downstream of a failed job does not count as missed, because the check runs
+//! again when the failed job is retried.
 //!
 //! To report a missed job, the planner adds one extra job that fails. Failing the excluded job
 //! instead would start jobs with `if: failure()`, and would blame the excluded job for a dependent
@@ -34,11 +34,12 @@ const MISSED: &str = "what was asked for";
 /// Display name of the job with the key [`MISSED`].
 const MISSED_NAME: &str = "Check requested jobs";
 
-/// Through how many jobs the one is looked for that keeps another from running.
+/// Maximum length of the dependency chain that is followed to find why a job was excluded.
 const FOLLOWED_MAX: usize = 16;
 
 impl Planner<'_> {
-    /// Notes which values computed matrices came to. Those of earlier plans are computed again: no job's row has its values.
+    /// Records the values of matrices that come from expressions. Matrices from earlier plans are
+    /// evaluated again, because stored jobs do not record their matrix values.
     pub(super) fn note_computed_legs<'j>(
         &self,
         results: &Results<'_>,
@@ -55,11 +56,12 @@ impl Planner<'_> {
         }
     }
 
-    /// Lets the run fail by one more job, where it would end without what was asked for.
+    /// Appends a failing job to `last` if the run would end without running a requested job.
     ///
     /// # Errors
     ///
-    /// Likewise, where it is no run yet, and would run nothing.
+    /// Returns the reason as an error instead if the run has not been created yet and would run
+    /// nothing.
     pub(super) fn check_has_run(
         &self,
         so_far: SoFar<'_>,
@@ -68,7 +70,8 @@ impl Planner<'_> {
     ) -> Result<(), String> {
         let legs = &self.wanted_legs;
         if with_called(self.pipeline.jobs.iter(), |_| true).iter().any(|it| legs.is_computed(it)) {
-            // Only now is it known that this plan is the last. Each would else compute all matrices before it.
+            // Walk the workflow again only now that this plan is known to be the last. Otherwise
+            // every plan would evaluate all earlier matrices.
             let mut again = Planner::new(self.submission, Rc::new(Ledger::new(self.submission)));
             (again.chosen, again.wanted_legs) = (self.chosen.clone(), Rc::clone(legs));
             legs.is_noting.set(true);
@@ -117,7 +120,7 @@ impl Planner<'_> {
             && own.iter().all(|it| it.skipped.is_some());
         match self.cause(all, own, owners()) {
             Some(cause) => Some(format!("no matrix job with `{key}={value}` can run: {cause}")),
-            // Nothing else would show that it is no slip.
+            // No matrix that could confirm the value was evaluated, so the value may be a typo.
             None if is_unseen && all.iter().all(|it| !it.has_failed) => {
                 Some(format!("every job whose matrix might have `{key}={value}` was skipped"))
             }
@@ -125,7 +128,8 @@ impl Planner<'_> {
         }
     }
 
-    /// What was left out, so that none of `own` runs. `owners`: the jobs of the submitted file that these are, or are called by.
+    /// Explains which exclusion prevents all of `own` from running. `owners` are the top-level jobs
+    /// that `own` belong to or are called by.
     fn cause<'j>(
         &'j self,
         all: &[Fate<'_>],
@@ -139,7 +143,8 @@ impl Planner<'_> {
         let missed = BTreeSet::from_iter(own.iter().map(|it| outermost(it.key)));
         let before = self.before(all, owners.filter(|job| missed.contains(&*job.key)))?;
         let told = |it: &Fate<'_>| Some(format!("`{}` is excluded ({})", it.key, it.own_reason()?));
-        // First the way that their reasons tell: of the others that are left out, none may matter.
+        // Follow the chain of recorded reasons first, because the other excluded jobs may be
+        // irrelevant.
         let next = |it: &&Fate<'_>| {
             let need = it.depends_on()?;
             before.iter().copied().find(|it| it.is_left_out() && is_of(it.key, &need))
@@ -148,7 +153,8 @@ impl Planner<'_> {
         way.chain(own.iter().chain(&before).copied()).find_map(told)
     }
 
-    /// The fates of these jobs of the submitted file, and of all that they need; none where one has failed.
+    /// The dispositions of the given top-level jobs and of all their transitive `needs`. Returns
+    /// `None` if any of them failed.
     fn before<'j, 'f>(
         &'j self,
         all: &'f [Fate<'f>],
@@ -167,7 +173,8 @@ impl Planner<'_> {
 }
 
 impl Fate<'_> {
-    /// Whether it is such a job, or called by one. Of a key that was too long and ends in a digest that cannot be told: it may be.
+    /// Whether this job or one of its callers satisfies `is_such`. A key that was truncated to a
+    /// digest cannot be resolved, and is assumed to match.
     fn is_of(&self, mut pipeline: &Pipeline, is_such: impl Fn(&Job) -> bool) -> bool {
         for id in self.key.split_terminator('/').filter_map(|it| it.split(':').next()) {
             match pipeline.jobs.iter().find(|job| job.key == id) {
@@ -176,7 +183,7 @@ impl Fate<'_> {
                 _ => return self.key.len() >= steading_model::limits::NAME_BYTES_MAX,
             }
         }
-        // A call that is skipped stands for all that it calls.
+        // A skipped call represents all jobs of the called workflow.
         self.skipped.is_some()
             && with_called(pipeline.jobs.iter(), |_| true).into_iter().any(is_such)
     }

@@ -1,8 +1,9 @@
-//! `github.run_attempt` and `github.triggering_actor` in a run that is retried.
+//! Handles `github.run_attempt` and `github.triggering_actor` in a retried run.
 //!
-//! A call has no row: each plan evaluates it again, and must come to what its jobs were made with. So its matrix is that of
-//! the attempt of its oldest job, and a leg's outputs are those of the attempt of its newest job that ran. What is planned
-//! now gets the inputs of now.
+//! A reusable workflow call is not stored. Each plan evaluates the call again, and must get the
+//! values that its existing jobs were created with. The call's matrix is therefore evaluated as of
+//! the attempt of its oldest job. A leg's outputs are evaluated as of the attempt of its newest job
+//! that ran. Newly planned jobs get the inputs of the current attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +15,21 @@ use crate::pipeline::{Call, Job, Node, Pipeline};
 /// The members of `github` that a retry can change.
 const OF_ATTEMPT: &[&str] = &["run_attempt", "triggering_actor"];
 
-/// Since when a key has its jobs.
+/// The run attempt in which the jobs of one key were queued.
 #[derive(Clone, Copy, Debug)]
 pub struct Queued<'a> {
     pub key: &'a str,
-    /// Of the run: the earliest in which one of its legs was last queued.
+    /// The earliest run attempt in which any leg of the key was last queued.
     pub attempt: u32,
-    /// It is not decided without an agent.
+    /// True if the job is sent to an agent, rather than being decided by the planner.
     pub runs: bool,
 }
 
-/// Whether a retry has to plan the job of this key anew, and not just queue it: it is called by a matrix with
-/// `max-parallel`, to which only a plan keeps, or what is decided for it asks which attempt this is, or whose.
+/// Whether a retry must plan this job again instead of only queueing it. There are two cases:
+///
+/// - The job is called from a matrix with `max-parallel`, which only the planner enforces.
+/// - An expression that the planner evaluates for the job reads the attempt number or the
+///   triggering actor.
 pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
     pipeline.way(key).any(|(_, job)| {
         let Job { condition, runs_on, timeout_minutes, continue_on_error, strategy, .. } = job;
@@ -44,12 +48,12 @@ pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
     })
 }
 
-/// Whether the inputs or the matrix of a call around this key depend on the attempt.
+/// Whether the inputs or the matrix of any caller of this job depend on the attempt.
 pub fn is_called_by_attempt(pipeline: &Pipeline, key: &str) -> bool {
     is_called_by(pipeline, key, OF_ATTEMPT)
 }
 
-/// Whether the inputs or the matrix of a call around this key depend on the user who retries.
+/// Whether the inputs or the matrix of any caller of this job depend on the user who retries.
 pub(super) fn is_called_by_actor(pipeline: &Pipeline, key: &str) -> bool {
     is_called_by(pipeline, key, &["triggering_actor"])
 }
@@ -61,7 +65,7 @@ fn is_called_by(pipeline: &Pipeline, key: &str, names: &[&str]) -> bool {
     })
 }
 
-/// Whether the text reads one of these members of `github`.
+/// Whether `text` reads one of the given members of the `github` context.
 fn asks(text: &str, is_condition: bool, names: &[&str]) -> bool {
     let mut members = Members::default();
     members.read(text, is_condition, "github");
@@ -85,13 +89,14 @@ fn inputs_ask(call: &Call, names: &[&str]) -> bool {
 }
 
 impl<'a> Planner<'a> {
-    /// These contexts as they were in an attempt. None: in this one.
+    /// Returns `contexts` as they were in the given attempt. `None` means the current attempt.
     pub(super) fn contexts_in(&self, attempt: Option<u32>, contexts: &Contexts) -> Contexts {
         let mut contexts = contexts.clone();
         if let (Some(attempt), Value::Object(github)) = (attempt, &self.github) {
             let mut github = Object::clone(github);
             github.insert("run_attempt", Value::string(attempt.to_string()));
-            // Of the attempts between the first and this one, nobody has kept it.
+            // The triggering actor can be restored only for the first attempt. It is not stored for
+            // intermediate attempts.
             if let Some(actor) = github.get("actor").filter(|_| attempt == 1).cloned() {
                 github.insert("triggering_actor", actor);
             }
@@ -103,7 +108,8 @@ impl<'a> Planner<'a> {
         contexts
     }
 
-    /// The inputs that the leg of these keys had in the earlier attempts of which it has jobs, where they may have been others.
+    /// Computes a call leg's inputs for each earlier attempt that still has jobs under the prefix
+    /// `keys`. Empty if the inputs do not depend on the attempt.
     pub(super) fn earlier_inputs(
         &self,
         call: &Call,
@@ -122,7 +128,7 @@ impl<'a> Planner<'a> {
         attempts.into_iter().map(inputs).collect()
     }
 
-    /// In which attempt the matrix of this calling job was evaluated.
+    /// The attempt in which this calling job's matrix was first evaluated.
     pub(super) fn attempt_of_matrix(&self, job: &Job) -> Option<u32> {
         let first = |end| {
             let keys = format!("{}{}{end}", self.within.keys, job.key);
@@ -131,7 +137,7 @@ impl<'a> Planner<'a> {
         first(':').or_else(|| first('/'))
     }
 
-    /// In which attempt this called pipeline did the last of its work.
+    /// The latest attempt in which this called workflow ran a job.
     pub(super) fn attempt_of_outputs(&self) -> Option<u32> {
         self.queued(&self.within.keys).map(|it| (it.runs, it.attempt)).max().map(|it| it.1)
     }

@@ -31,17 +31,18 @@ use crate::matrix::Combination;
 use crate::pipeline::{Call, CallSecrets, Job, Trigger};
 use crate::rights::{ID_TOKEN, Level};
 
-/// How far a call is planned.
+/// The result of planning one reusable workflow call.
 #[derive(Default)]
 pub(super) struct Called {
     pub(super) complete: bool,
     pub(super) result: Option<JobResult>,
 }
 
-/// Plans what a job calls, whose needs have ended.
+/// Plans the called workflow of a job whose `needs` have finished.
 ///
-/// Once a job has failed in a matrix with `fail-fast`, the other legs start only what a cancel would not stop or what follows a failure; what goes
-/// on is left to its end, for the state knows legs of one key alone.
+/// After a job fails in a matrix with `fail-fast`, the other legs start only the jobs that would
+/// survive a cancellation or that handle a failure. Running jobs are left to finish, because the
+/// state machine applies `fail-fast` only to the legs of a single key.
 pub(super) fn plan_call<'a>(
     planner: &Planner<'a>,
     results: &Results<'a>,
@@ -56,11 +57,12 @@ pub(super) fn plan_call<'a>(
     let has_begun = |callee: &Planner<'_>| callee.has_begun(so_far.created);
     let refused = refusal(planner, results, job, &contexts);
     let halt = match planner.halt() {
-        // One that says `always()` is there to be run.
+        // A call whose `if` is still true, as with `always()`, is meant to run regardless of
+        // `fail-fast`.
         Halt::Stopped if refused.is_none() => Halt::No,
         halt => halt,
     };
-    // What has begun goes on, whatever the `if` says by now.
+    // A call that has started continues, even if its `if` has since become false.
     let verdict = match &spread {
         Ok(spread) if spread.callees.iter().any(has_begun) => None,
         _ => refused,
@@ -83,7 +85,8 @@ pub(super) fn plan_call<'a>(
         is_withheld: conclusion == Conclusion::Cancelled && *deploys,
         ..JobResult::bare(conclusion)
     };
-    // Where legs take turns, production does not follow a staging that did not take place. What has begun goes to its end.
+    // When legs deploy in sequence, a cancelled leg holds back later legs, so that production
+    // cannot follow a cancelled staging deployment. Legs that have started still finish.
     let holds_back = |one: &JobResult| {
         one.conclusion == Conclusion::Cancelled
             && spread.fail_fast
@@ -101,13 +104,14 @@ pub(super) fn plan_call<'a>(
             legs.push(Some(never_begun(Conclusion::Cancelled)));
             continue;
         }
-        // Also where it has begun: in a run that is retried all have.
+        // The limit also applies to legs that have started, because in a retried run all legs have.
         if spread.max_parallel > 0 && running >= spread.max_parallel {
             complete = false;
             legs.push(None);
             continue;
         }
-        // Where they go one by one, it has begun in an earlier attempt.
+        // With `max-parallel: 1`, a held-back leg that has started can only have done so in an
+        // earlier attempt.
         let stops = stops || is_held_back && spread.max_parallel == 1;
         let planned = match plan_callee(callee, job, (halt, stops), so_far, jobs) {
             Ok(planned) => planned,
@@ -144,14 +148,17 @@ pub(super) fn plan_call<'a>(
     }
     let legs: Option<Vec<JobResult>> = legs.into_iter().collect();
     let result = legs.and_then(|legs| match lacks {
-        // What depends on it must not go on with other outputs than it has, and only a job can fail the run.
+        // An output could not be evaluated. Dependents must not run with wrong outputs, and only a
+        // job can fail the run, so add a failed job.
         Some(why) => decide(planner, (job, needed), Verdict::Fail(why), jobs),
         None => Some(results::of_calls(legs)),
     });
     Called { complete, result }
 }
 
-/// Plans one leg of a call, once that has its groups. Else the error says how it has ended without them, if it has.
+/// Plans one leg of a call, provided that the leg holds its concurrency groups. Otherwise returns
+/// `Err(None)` if the leg is waiting, or `Err(Some(conclusion))` if it ended without acquiring
+/// them.
 fn plan_callee<'a>(
     callee: &mut Planner<'a>,
     caller: &Job,
@@ -173,7 +180,8 @@ fn plan_callee<'a>(
     };
     let before = jobs.len();
     let planned = plan_pipeline(callee, so_far, jobs);
-    // What has nothing to run, or nothing more in a retry, keeps nobody waiting and cancels nobody.
+    // Take the lock only if there is a job to run. An idle call must not block or cancel other
+    // members of the group.
     match wanted.filter(|_| jobs[before..].iter().any(|it| it.verdict.conclusion().is_none())) {
         Some(lock) => {
             let outlives_cancel = jobs[before..].iter().any(|it| it.outlives_cancel);
@@ -184,7 +192,7 @@ fn plan_callee<'a>(
     }
 }
 
-/// Ends a call by a job of its own key that never runs.
+/// Ends a call by creating one job with the calling job's key. That job never runs.
 fn decide(
     planner: &Planner<'_>,
     (job, needed): (&Job, bool),
@@ -196,10 +204,10 @@ fn decide(
     JobResult::of_decided(&jobs[jobs.len() - 1..])
 }
 
-/// What a job calls, for each leg of its matrix.
+/// One planner for the called workflow per leg of the calling job's matrix.
 pub(super) struct Callees<'a> {
     pub(super) callees: Vec<Planner<'a>>,
-    /// What becomes of the job where there is none.
+    /// The verdict for the calling job if `--matrix` selects none of its legs.
     none_is_wanted: Option<Verdict>,
     fail_fast: bool,
     max_parallel: u32,
@@ -214,7 +222,8 @@ impl<'a> Planner<'a> {
         needed: bool,
     ) -> Result<Callees<'a>, String> {
         let spread = self.spread(job, &self.contexts_in(self.attempt_of_matrix(job), contexts))?;
-        // Where legs wait for one another, or may stop one another's later jobs, their results count.
+        // The legs' results are needed if legs wait for each other, or if a failure in one leg can
+        // stop later jobs of another.
         let has_later =
             call.pipeline.jobs.iter().any(|it| !it.needs.is_empty() || it.call.is_some());
         let may_wait = job.concurrency.is_some() || call.pipeline.concurrency.is_some();
@@ -261,7 +270,8 @@ impl<'a> Planner<'a> {
                 retries: job.retries.or(self.within.retries),
                 repeatable: job.repeatable.or(self.within.repeatable),
             };
-            // Each may be long, and there is one of them for each leg.
+            // Count the name prefix toward the plan's size, because it may be long and each leg has
+            // its own.
             self.ledger.add_bytes(within.names.len())?;
             if let Some(scope) = self.secret_scope(call, &of_caller) {
                 self.ledger.add_bytes(scope.contexts.to_string().len())?;
@@ -294,14 +304,15 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// What the called pipeline sees of this one's secrets; `None`: all.
+    /// The secrets that this workflow passes to the called workflow. `None` means that all secrets
+    /// are inherited.
     fn secret_scope(&self, call: &Call, of_caller: &[(&str, &Value)]) -> Option<SecretScope> {
         let secrets = match &call.secrets {
             CallSecrets::Inherit => return None,
             CallSecrets::None => Vec::new(),
             CallSecrets::Given(secrets) => secrets.clone(),
         };
-        // Of the contexts only those that are spoken of: outputs may be large.
+        // Include only the contexts that are mentioned, because job outputs may be large.
         let mentions = |name: &str| {
             let mut texts = secrets.iter().map(|(_, text)| text.value.to_ascii_lowercase());
             texts.any(|text| text.contains(name))
@@ -313,7 +324,7 @@ impl<'a> Planner<'a> {
         Some(SecretScope { file: self.file().to_owned(), contexts: contexts.into(), secrets })
     }
 
-    /// Whether a job of this called pipeline has failed that must not.
+    /// Whether any job of this called workflow has failed without `continue-on-error`.
     fn has_failed(&self, so_far: SoFar<'_>) -> bool {
         let keys = &self.within.keys;
         let own = so_far.ended.range(keys.clone()..).take_while(|it| it.0.starts_with(keys));
@@ -321,14 +332,15 @@ impl<'a> Planner<'a> {
             .any(|it| it.conclusion == Conclusion::Failure && !it.continue_on_error)
     }
 
-    /// Whether any job of this called pipeline is there already.
+    /// Whether any job of this called workflow has been created.
     fn has_begun(&self, created: &BTreeSet<String>) -> bool {
         let keys = &self.within.keys;
         if self.has_whole_keys() {
             let first = created.range(keys.clone()..).next();
             return first.is_some_and(|key| key.starts_with(keys));
         }
-        // Their keys end in digests. Those without needs come first.
+        // The keys are truncated and end in digests, so a prefix search cannot work. Check the jobs
+        // without `needs`, which are created first.
         let first = self.pipeline.jobs.iter().filter(|job| job.needs.is_empty());
         first.into_iter().any(|job| {
             let Some(call) = &job.call else { return created.contains(&self.key(&job.key)) };
@@ -339,7 +351,7 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// What the called pipeline tells its caller.
+    /// Evaluates the outputs that the called workflow returns to its caller.
     fn outputs(&self, results: &Results<'_>) -> Result<BTreeMap<String, String>, String> {
         let trigger = self.pipeline.on.iter().find(|trigger| trigger.event == CALL);
         let outputs = trigger.map_or(&[][..], |Trigger { outputs, .. }| outputs);

@@ -1,4 +1,4 @@
-//! Concurrency groups: from the expressions of a pipeline to names.
+//! Evaluates `concurrency:` settings into concurrency groups.
 
 use super::Group;
 use super::planner::Planner;
@@ -7,7 +7,7 @@ use crate::job::Text;
 use crate::pipeline::Concurrency;
 
 impl Planner<'_> {
-    /// The group that `wants` names; none where the name comes to nothing.
+    /// Evaluates a `concurrency:` setting. Returns `None` if the group's name is empty.
     pub(super) fn group(
         &self,
         wants: &Concurrency,
@@ -40,7 +40,7 @@ impl Planner<'_> {
         Ok((!group.name.is_empty()).then_some(group))
     }
 
-    /// `concurrency: ${{ fromJSON(…) }}`.
+    /// Reads a setting that is given as one object, as in `concurrency: ${{ fromJSON(…) }}`.
     fn computed(&self, at: &Text, object: &Object, group: &mut Group) -> Result<(), String> {
         let member = |name: &str| object.get(name).map(Value::to_text).unwrap_or_default();
         group.name = member("group");

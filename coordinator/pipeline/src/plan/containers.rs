@@ -1,15 +1,16 @@
-//! The containers of a job: the one that its steps run in, and those that serve it.
+//! Evaluates a job's container and its service containers.
 
 use super::planner::{Planner, verbatim};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::{ContainerSpec, Text};
 use crate::pipeline::{Container, Job};
 
-/// The steps' own, and the others by name.
+/// The job container, and the service containers by name.
 type Containers = (Option<ContainerSpec>, Vec<(String, ContainerSpec)>);
 
 impl Planner<'_> {
-    /// The containers that the job wants in this leg. One whose image comes to nothing is none.
+    /// Evaluates the containers for one leg. A container whose image evaluates to an empty string
+    /// is omitted.
     pub(super) fn containers(&self, job: &Job, contexts: &Contexts) -> Result<Containers, String> {
         let own = job.container.as_ref().map(|own| self.container("container", own, contexts));
         let mut services = Vec::new();
@@ -24,7 +25,7 @@ impl Planner<'_> {
         Ok((own.transpose()?.flatten(), services))
     }
 
-    /// Those that one expression gives.
+    /// Evaluates a `services:` that consists of a single expression.
     fn all_services(
         &self,
         given: &Text,
@@ -57,7 +58,7 @@ impl Planner<'_> {
     }
 }
 
-/// The container that an expression gives.
+/// Converts an expression's result, either an image or an object, into a container.
 fn one(given: &Value, at: &Text) -> Option<ContainerSpec> {
     named(match given {
         Value::Object(given) => given_by(given, at),
@@ -65,7 +66,7 @@ fn one(given: &Value, at: &Text) -> Option<ContainerSpec> {
     })
 }
 
-/// With its image as engines call it.
+/// Strips any `docker://` prefix from the image. Returns `None` if the image is empty.
 fn named(mut spec: ContainerSpec) -> Option<ContainerSpec> {
     if let Some(name) = spec.image.strip_prefix("docker://") {
         spec.image = name.to_owned();
@@ -73,7 +74,8 @@ fn named(mut spec: ContainerSpec) -> Option<ContainerSpec> {
     (!spec.image.is_empty()).then_some(spec)
 }
 
-/// What an expression gave is a value: it is not evaluated again.
+/// Converts an object into a container. The strings are escaped, so that the agent does not
+/// evaluate them again.
 fn given_by(object: &Object, at: &Text) -> ContainerSpec {
     let text = |value: &Value| Text { value: verbatim(&value.to_text()), ..at.clone() };
     let one = |name: &str| object.get(name).map(text);

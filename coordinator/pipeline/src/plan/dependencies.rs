@@ -1,13 +1,13 @@
-//! What depends on what among the jobs of a run, those of called pipelines included.
+//! Computes the dependency graph of a run's jobs, including the jobs of called workflows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::pipeline::{Job, Pipeline};
 
-/// Every key of the pipeline and of the run, each with the keys that it needs.
+/// Lists every job key of the workflow and the run, each with the keys that it depends on.
 ///
-/// A job that calls a pipeline is there under its own key, and needs the jobs that it calls;
-/// these need what their caller needs.
+/// A calling job appears under its own key and depends on the jobs that it calls. Those jobs also
+/// depend on the caller's `needs`.
 pub fn dependencies<'k>(
     pipeline: &Pipeline,
     keys: impl Iterator<Item = &'k str>,
@@ -20,10 +20,10 @@ pub fn dependencies<'k>(
     for job in &pipeline.jobs {
         nodes.insert(job.key.clone(), needs("", job).into_iter().collect());
     }
-    // Those without a caller are there already.
+    // Top-level jobs were added above.
     for key in keys.filter(|key| key.contains('/')) {
         let mut prefix = String::new();
-        // Where its end names no job, its callers' needs count.
+        // If a truncated key does not resolve to a job, only its callers' `needs` apply.
         for (part, job) in pipeline.way(key) {
             let (needed, caller) = (needs(&prefix, job), format!("{prefix}{}", job.key));
             nodes.entry(key.to_owned()).or_default().extend(needed.iter().cloned());

@@ -1,4 +1,4 @@
-//! Environments: which one a job deploys to, and whether it may.
+//! Evaluates the environment that a job deploys to, and the release that it deploys.
 
 use steading_model::Spot;
 use steading_model::limits::head;
@@ -10,11 +10,12 @@ use crate::job::{EnvironmentSpec, NATIVES_LABEL, StepKind, Text};
 use crate::pipeline::Job;
 use crate::uses::{ActionReference, NativeAction};
 
-/// Longest way to name an environment or a release, bytes.
+/// Maximum length in bytes of an environment name or a release reference.
 const NAMED_BYTES_MAX: usize = 400;
 
 impl PlannedJob {
-    /// Never on a machine that may be taken away, nor by an agent that knows no variables of environments.
+    /// Marks the job as a deployment. It then never runs on a spot machine, or on an agent too old
+    /// to support environment `vars`.
     pub(super) fn deploying(mut self, deploys: Deploys) -> Self {
         if !self.labels.iter().any(|it| it == NATIVES_LABEL) {
             self.labels.push(NATIVES_LABEL.to_owned());
@@ -24,7 +25,7 @@ impl PlannedJob {
 }
 
 impl Planner<'_> {
-    /// The environment that the job deploys to; an empty name is none.
+    /// Evaluates the job's `environment`. Returns `None` if the name is empty.
     pub(super) fn environment(
         &self,
         job: &Job,
@@ -35,12 +36,14 @@ impl Planner<'_> {
         let (name, url) = match &value {
             Value::Object(object) if object.get("name").is_some() => {
                 let member = |name: &str| object.get(name).map(Value::to_text);
-                // What an expression gave is a value: it is not evaluated again.
+                // Escape the URL, so that the agent does not evaluate the expression's result
+                // again.
                 let url = member("url")
                     .map(|value| Text { value: verbatim(&value), ..wants.name.clone() });
                 (member("name").unwrap_or_default(), url)
             }
-            // Without its environment it would run unasked.
+            // Ignoring the invalid value would run the job without the environment's approval
+            // rules.
             Value::Object(_) | Value::Array(_) => {
                 let why = "`environment` evaluates to an array or a mapping without `name`";
                 return Err(self.wrong(&wants.name, why));
@@ -56,7 +59,7 @@ impl Planner<'_> {
         Ok((!name.is_empty()).then_some(EnvironmentSpec { name, url, vars }))
     }
 
-    /// What the job asks of its environment.
+    /// Evaluates the deployment that the job requests.
     pub(super) fn deploys(
         &self,
         job: &Job,
@@ -80,7 +83,8 @@ impl Planner<'_> {
     pub(super) fn release(&self, job: &Job, contexts: &Contexts) -> Result<String, String> {
         let Some(text) = &job.release else { return Ok(String::new()) };
         let release = self.value("release", text, contexts)?.to_text().trim().to_owned();
-        // Otherwise a mistyped output would turn the job into one that is approved for its commit.
+        // Reject an empty release. Otherwise a mistyped output would turn the job into a deployment
+        // that is approved for its commit.
         if release.is_empty() || release.len() > NAMED_BYTES_MAX {
             let bytes = release.len();
             let why = format!(

@@ -1,33 +1,37 @@
-//! What has become of a run's jobs. The state knows one way to be skipped: who was left out is told by how the reason begins.
+//! Classifies the outcomes of a run's jobs, and matches job keys and names against user input.
+//!
+//! The replicated state has only one skipped status. Excluded jobs are recognized by the prefix of
+//! their stored reason.
 
 use super::{PlannedJob, Verdict};
 
-/// Of one of which no leg is wanted.
+/// Reason prefix for a job with no leg that matches `--matrix`.
 pub(super) const NO_LEG: &str = "no matrix combination has the values given with `--matrix`";
 /// The wording of [`NO_LEG`] that release 0.2.0 stored.
 const NO_LEG_STORED: &str = "no leg of its matrix has the values that were asked for";
-/// Of those that a person's machine leaves out.
+/// Reason prefix for a job that a local run excludes because of its environment. `RUNS_ON` is the
+/// prefix for missing labels.
 pub(super) const DEPLOYS_TO: &str = "it deploys to";
 pub(super) const RUNS_ON: &str = "it runs on";
-/// Of one that would run if none of these was left out.
+/// Reason prefix for a job that is excluded only because it depends on an excluded job.
 pub(super) const DEPENDS_ON: &str = "it depends on";
 
-/// Whether the job of this key is the pipeline's job `id`, or one of those that it calls.
+/// Whether `key` is the job `id` or a job that `id` calls.
 pub fn is_of(key: &str, id: &str) -> bool {
     key.strip_prefix(id).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', ':']))
 }
 
-/// The id that the job of this key has in the submitted file, or that its first caller has.
+/// The top-level job ID in a key: the job's own ID, or the ID of its outermost caller.
 pub fn outermost(key: &str) -> &str {
     key.split(['/', ':']).next().unwrap_or(key)
 }
 
-/// The key without the numbers of its callers' legs: `call/test` of `call:2/test`.
+/// Removes the callers' leg numbers from a key, so that `call:2/test` becomes `call/test`.
 pub fn of_any_leg(key: &str) -> String {
     Vec::from_iter(key.split('/').map(outermost)).join("/")
 }
 
-/// Whether what somebody has said means a job of this key and name: as it is, or through one that calls it.
+/// Whether the user's `selector` matches the key or name of a job, or of one of its callers.
 pub fn is_meant(said: &str, key: &str, name: &str) -> bool {
     let is_called = |rest: &str| key.contains('/') && rest.starts_with(" / ");
     name.strip_prefix(said).is_some_and(|rest| rest.is_empty() || is_called(rest))
@@ -35,9 +39,15 @@ pub fn is_meant(said: &str, key: &str, name: &str) -> bool {
         || is_of(&of_any_leg(key), said)
 }
 
-/// Which of a run's jobs, each a key and a name, somebody means: those of [`is_meant`], or else of that key in another case,
-/// or else the legs of a matrix of that name. While the run `goes_on` one such job alone is no matrix: the job of just
-/// that name may be to come.
+/// Returns the indexes of the `(key, name)` pairs that the user's `selector` refers to. The first
+/// of these rules that finds a job wins:
+///
+/// - Jobs that satisfy [`matches_selector`].
+/// - Jobs whose key equals the selector, ignoring case.
+/// - The legs of a matrix job with that name.
+///
+/// While the run is `in_progress`, a single such leg is not treated as a matrix, because a job with
+/// exactly that name may still be created.
 pub fn meant(said: &str, jobs: &[(&str, &str)], goes_on: bool) -> Vec<usize> {
     let is_leg = |key: &str| {
         !goes_on || key.contains(':') || jobs.iter().filter(|it| it.0 == key).nth(1).is_some()
@@ -53,13 +63,13 @@ pub fn meant(said: &str, jobs: &[(&str, &str)], goes_on: bool) -> Vec<usize> {
         .unwrap_or_default()
 }
 
-/// A job of a run, as far as it counts for a plan that leaves some out.
+/// The outcome of a job, as far as it matters for a plan that excludes jobs.
 #[derive(Clone, Copy, Debug)]
 pub struct Fate<'a> {
     pub key: &'a str,
-    /// Why it was skipped; none where it runs, has run, or has failed.
+    /// The reason why the job was skipped, or `None` if it was not skipped.
     pub skipped: Option<&'a str>,
-    /// And the run with it.
+    /// True if the job failed in a way that fails the run.
     pub has_failed: bool,
 }
 
@@ -73,18 +83,18 @@ impl<'a> Fate<'a> {
         Self { key: &job.key, skipped, has_failed }
     }
 
-    /// Whether it is skipped, and would run in a whole run on a farm that has all.
+    /// Whether the job was skipped although it would run in a full run on a fully equipped farm.
     pub(super) fn is_left_out(&self) -> bool {
         self.own_reason().is_some() || self.skipped.is_some_and(|why| why.starts_with(DEPENDS_ON))
     }
 
-    /// The key of the job for which it is left out.
+    /// The key of the excluded dependency that caused this job to be excluded.
     pub(super) fn depends_on(&self) -> Option<String> {
         let id = self.skipped?.strip_prefix(DEPENDS_ON)?.split('`').nth(1)?;
         Some(format!("{}{id}", &self.key[..self.key.rfind('/').map_or(0, |at| at + 1)]))
     }
 
-    /// Why it is left out, unless for another job.
+    /// The reason for the exclusion, unless the job was excluded because of a dependency.
     pub(super) fn own_reason(&self) -> Option<&'a str> {
         self.skipped.filter(|why| {
             [NO_LEG, NO_LEG_STORED, RUNS_ON, DEPLOYS_TO].iter().any(|it| why.starts_with(it))

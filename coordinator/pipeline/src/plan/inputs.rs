@@ -1,4 +1,4 @@
-//! The inputs of a called pipeline.
+//! Evaluates and type-checks the inputs of a called workflow.
 
 use super::planner::Planner;
 use crate::expression::template::has_expression;
@@ -8,11 +8,12 @@ use crate::pipeline::{Call, Input, InputKind};
 
 pub(super) const CALL: &str = "workflow_call";
 
-/// What an input takes of memory in each leg, besides its name and its text.
+/// Memory overhead in bytes of one input in one leg, excluding its name and value.
 const INPUT_BYTES: usize = 128;
 
 impl Planner<'_> {
-    /// The `inputs` context of a called pipeline: what is given or the default, of its type.
+    /// Builds the `inputs` context of a called workflow from `with` and the declared defaults,
+    /// converted to the declared types.
     pub(super) fn inputs_of(&self, call: &Call, contexts: &Contexts) -> Result<Value, String> {
         let mut inputs = Object::new();
         for input in call.pipeline.inputs(CALL) {
@@ -54,7 +55,8 @@ impl Planner<'_> {
             };
             inputs.insert(&input.name, value);
         }
-        // At any depth GitHub shows those of a manual run, too: actions/runner, issues 1976 and 2274.
+        // GitHub also exposes the inputs of a manual run to called workflows at any depth
+        // (actions/runner issues 1976 and 2274).
         if let Value::Object(of_run) = &self.inputs_of_run
             && self.submission.github["event_name"] == "workflow_dispatch"
         {
@@ -76,7 +78,7 @@ impl Planner<'_> {
     }
 }
 
-/// The value as the input's type, or what it wants.
+/// Converts `value` to the input's type. The error describes the expected type.
 fn typed(input: &Input, value: Value) -> Result<Value, &'static str> {
     match input.kind {
         InputKind::Boolean => match (value.to_text().as_str(), &value) {

@@ -1,4 +1,4 @@
-//! What a job asks of the machine that runs it.
+//! Evaluates `runs-on` into the labels that an agent must have to run a job.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +9,12 @@ use crate::expression::{Contexts, Value};
 use crate::job::{BACKGROUND_LABEL, OWN_LABELS, StepSpec, Text};
 use crate::pipeline::{Job, RunsOn};
 
-/// Before the name of a group among a job's labels.
+/// Prefix of the label that represents a runner group.
 const GROUP_PREFIX: &str = "group:";
 
 impl Planner<'_> {
-    /// The labels that `runs-on` asks for, in lower case, each once.
+    /// Returns the job's distinct lowercase `runs-on` labels, followed by the capability labels
+    /// that its steps require.
     pub(super) fn labels(&self, job: &Job, contexts: &Contexts) -> Result<Vec<String>, String> {
         let RunsOn { labels, group } = &job.runs_on;
         let mut found = Vec::new();
@@ -50,7 +51,8 @@ impl Planner<'_> {
         Ok(labels)
     }
 
-    /// Without one the job would run on machines that it is not meant for. GitHub's schema has none that is empty.
+    /// Rejects an empty label, as GitHub's schema does. Ignoring the label would let the job run on
+    /// the wrong machines.
     fn check_labels(&self, last: &Text, found: &[String]) -> Result<(), String> {
         if found.iter().any(|label| ["", GROUP_PREFIX].contains(&label.trim())) {
             let why = format!("`runs-on`: `{}` evaluates to an empty label", last.value);
@@ -60,7 +62,7 @@ impl Planner<'_> {
     }
 }
 
-/// A string, an array of them, or an object with `group` and `labels`.
+/// Collects the labels from a string, an array of strings, or an object with `group` and `labels`.
 fn collect_labels(value: &Value, labels: &mut Vec<String>) {
     match value {
         Value::Array(items) => items.items().iter().for_each(|item| labels.push(item.to_text())),

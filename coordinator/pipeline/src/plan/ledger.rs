@@ -17,42 +17,47 @@ use super::Submission;
 use crate::expression::{Documents, Members};
 use crate::stored::Shared;
 
-/// Most bytes of one plan: of its specs, of what they share, and of names and labels.
+/// Maximum size of one plan in bytes, including its specs, shared blobs, names and labels.
 const PLAN_BYTES_MAX: usize = if cfg!(test) { 16 << 20 } else { 256 << 20 };
 
-/// What specs have alike is a blob of its own where its copies would have more bytes than this.
-/// Agents of an earlier version read no such specs, so only large runs have them.
+/// A value shared by several specs is stored as a separate blob if its copies would total more
+/// bytes than this. Older agents cannot read such specs, so only large runs use them.
 const COPIES_BYTES_MAX: usize = 1 << 20;
 
-/// Below this size a copy in each spec is cheaper than another read, above this one no spec has
-/// its own: a run may have thousands of jobs of one leg. Bytes.
+/// Values smaller than this many bytes are always copied into each spec, which is cheaper than
+/// another read. Values from `PART_BYTES_MAX` upwards are always stored separately, because a run
+/// may have thousands of single-leg jobs.
 const PART_BYTES_MIN: usize = 4 << 10;
 const PART_BYTES_MAX: usize = 64 << 10;
 
-/// So many bytes of a leg's inputs count less where they are shared, and so many times less. A spec copies them
-/// all before it is counted.
+/// Within this many bytes of a leg's inputs, an input shared with another leg is charged at
+/// 1/`SHARED_INPUTS_DIVISOR` of its size. The cap exists because a spec copies all inputs before
+/// its size is counted.
 const SHARED_INPUTS_BYTES_MAX: usize = 1 << 20;
 const SHARED_INPUTS_DIVISOR: usize = 4;
 
 /// Members of `github` that differ from run to run.
 const OF_THE_RUN: [&str; 3] = ["run_id", "run_number", "run_attempt"];
 
-/// Shared by the planners of all pipelines of a plan.
+/// Tracks the limits and shared blobs of one plan. The planners of all its workflows use the same
+/// instance.
 #[derive(Debug)]
 pub(super) struct Ledger<'a> {
     file: &'a str,
     /// How many jobs may still be planned.
     room: Cell<usize>,
     bytes: Cell<usize>,
-    /// Why there is no plan.
+    /// The reason why the plan was rejected.
     refusal: OnceCell<String>,
     parts: RefCell<BTreeMap<Digest, Arc<[u8]>>>,
-    /// By the addresses of what is borrowed from the submission, and how many specs have it.
+    /// Serialized values from the submission, keyed by the value's address and the number of specs
+    /// that use it.
     shared: RefCell<BTreeMap<(usize, usize), Shared>>,
-    /// Large texts that were counted, by their addresses, which no other one gets meanwhile.
+    /// Large input strings that have been counted, keyed by address. Holding the `Arc` prevents the
+    /// address from being reused.
     texts: RefCell<BTreeMap<usize, Arc<str>>>,
     pub(super) documents: Documents,
-    /// Keys of which earlier plans have left out a leg.
+    /// The keys of which an earlier plan excluded at least one leg.
     left_out: BTreeSet<&'a str>,
     is_run_known: bool,
     asks_for_run: Cell<bool>,
@@ -76,7 +81,7 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    /// Why there is no plan, as soon as that is known: nothing more is planned then.
+    /// The reason why the plan was rejected, if it was. Planning stops as soon as this is set.
     pub(super) fn refusal(&self) -> Option<&String> {
         self.refusal.get()
     }
@@ -85,7 +90,7 @@ impl<'a> Ledger<'a> {
         self.left_out.contains(key)
     }
 
-    /// Whether an expression wanted to know which run it is, and was not told.
+    /// Whether an expression read the run's identity before the run existed.
     pub(super) fn asks_for_run(&self) -> bool {
         self.asks_for_run.get()
     }
@@ -94,7 +99,7 @@ impl<'a> Ledger<'a> {
         self.parts.into_inner()
     }
 
-    /// Asked before so many jobs are made.
+    /// Checks that this many more jobs fit within the limit. Call this before building the jobs.
     pub(super) fn check_room(&self, jobs: usize) -> Result<(), String> {
         if jobs <= self.room.get() {
             return Ok(());
@@ -102,14 +107,15 @@ impl<'a> Ledger<'a> {
         Err(self.refuse(format!("the run has more than {JOBS_PER_RUN_MAX} jobs")))
     }
 
-    /// So many jobs were made. Beyond the bound there is no plan.
+    /// Counts newly planned jobs, and rejects the plan if they exceed the limit.
     pub(super) fn add_jobs(&self, jobs: usize) {
         if self.check_room(jobs).is_ok() {
             self.room.set(self.room.get() - jobs);
         }
     }
 
-    /// An input of a call, whose leg has `all` bytes with it. What another leg has, too, takes time and no room.
+    /// Counts one input of a call. `all` is the leg's total input size so far, including `text`. A
+    /// string shared with another leg is discounted, because it costs time but no memory.
     pub(super) fn add_input(&self, text: &Arc<str>, all: usize) -> Result<(), String> {
         let is_known = text.len() >= PART_BYTES_MIN
             && all <= SHARED_INPUTS_BYTES_MAX
@@ -134,7 +140,7 @@ impl<'a> Ledger<'a> {
         self.refusal.get_or_init(|| format!("{}: {why}", self.file)).clone()
     }
 
-    /// An expression is about to be evaluated.
+    /// Records whether an expression that is about to be evaluated needs the run's identity.
     pub(super) fn note_expression(&self, text: &str, is_condition: bool) {
         if !self.is_run_known && !self.asks_for_run.get() {
             let mut members = Members::default();
@@ -143,7 +149,8 @@ impl<'a> Ledger<'a> {
         }
     }
 
-    /// What is borrowed from the submission is written once, however many specs have it.
+    /// Serializes a value borrowed from the submission for use in `copies` specs. The result is
+    /// cached, so the value is serialized only once.
     pub(super) fn share<T: Serialize>(
         &self,
         value: &'a T,
@@ -158,7 +165,7 @@ impl<'a> Ledger<'a> {
         Ok(shared)
     }
 
-    /// What was made for some specs.
+    /// Serializes a computed value for use in `copies` specs, either inline or as a separate blob.
     pub(super) fn share_made<T: Serialize>(
         &self,
         value: &T,

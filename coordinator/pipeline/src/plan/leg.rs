@@ -1,4 +1,4 @@
-//! From a job whose needs have ended to its legs.
+//! Expands a job whose `needs` have finished into its matrix legs, and builds the spec of each leg.
 
 use super::alike::Alike;
 use super::planner::{Planner, literal_name};
@@ -10,29 +10,29 @@ use crate::job::{CONTAINERS_LABEL, DIALECT, JobSpec, MatrixPosition, PARTS_LABEL
 use crate::matrix::{self, Combination};
 use crate::pipeline::{Defaults, Job, Node, Strategy};
 
-/// How long a job may take, unless said, minutes. What GitHub gives.
+/// Default job timeout, as on GitHub.
 const TIMEOUT_MINUTES: f64 = 360.0;
 
-/// Longest that a job may take, minutes: 35 days, which is what GitHub gives a run.
+/// Maximum job timeout. 35 days is GitHub's limit for a whole run.
 const TIMEOUT_MINUTES_MAX: f64 = 35.0 * 24.0 * 60.0;
 
-/// Longest name that is made of a job's name and the values of its leg, characters. GitHub's: what
-/// waits for a job of that name has to find it.
+/// Maximum length of a name generated from a job's name and its matrix values. This must match
+/// GitHub's limit, because other tools wait for jobs by name.
 const LEG_NAME_CHARS_MAX: usize = 100;
 
-/// The legs of a strategy: each with its `strategy` context and its part of the matrix.
+/// An evaluated `strategy`. Each leg has its `strategy` context and its matrix combination.
 pub(super) struct Spread {
     pub(super) legs: Vec<(Value, Option<Combination>)>,
     pub(super) fail_fast: bool,
-    /// 0 is no bound.
+    /// 0 means no limit.
     pub(super) max_parallel: u32,
     pub(super) has_matrix: bool,
-    /// By `strategy.job-index`. Empty if there is only one leg.
+    /// The legs' matrix positions, indexed by `strategy.job-index`. Empty if there is only one leg.
     pub(super) positions: Vec<MatrixPosition>,
 }
 
 impl<'a> Planner<'a> {
-    /// The legs of a job, one where it has no matrix.
+    /// Plans the legs of a job. A job without a matrix has one leg.
     pub(super) fn legs(
         &self,
         job: &'a Job,
@@ -61,7 +61,7 @@ impl<'a> Planner<'a> {
         .collect()
     }
 
-    /// What the strategy of a job comes to.
+    /// Evaluates a job's `strategy` and expands its matrix.
     pub(super) fn spread(&self, job: &Job, contexts: &Contexts) -> Result<Spread, String> {
         let strategy = &job.strategy;
         if let Some(text) = &strategy.computed {
@@ -82,7 +82,8 @@ impl<'a> Planner<'a> {
             let is_absent = strategy.computed.is_some() && matches!(value, Value::Null);
             if !is_absent {
                 let wrong = |why| self.wrong(position(node), why);
-                // Where `exclude` leaves none, GitHub's runner makes one job without a matrix (`WorkflowTemplateEvaluator.cs`).
+                // If `exclude` removes every combination, GitHub's runner creates one job without a
+                // matrix (`WorkflowTemplateEvaluator.cs`).
                 combinations = Some(matrix::combinations(&value).map_err(wrong)?)
                     .filter(|all| !all.is_empty());
             }
@@ -151,12 +152,14 @@ impl<'a> Planner<'a> {
         }
         let deploys =
             environment.as_ref().map(|it| self.deploys(job, it, &contexts)).transpose()?;
-        // GitHub's runner evaluates these, as it does the steps.
+        // Containers see the environment's `vars`, because GitHub evaluates containers on the
+        // runner, like steps.
         if let Some(vars) = environment.as_ref().and_then(|it| it.vars_over(self.submission.vars)) {
             contexts.set("vars", vars);
         }
         let (container, services) = self.containers(job, &contexts)?;
-        // A job's `defaults.run` replaces the workflow's as a whole: `InitializeJob` of GitHub's runner.
+        // A job's `defaults.run` replaces the workflow's entirely, as in `InitializeJob` of
+        // GitHub's runner.
         let has_own = job.defaults != Defaults::default();
         let defaults = if has_own { &job.defaults } else { &self.pipeline.defaults };
         let spec = JobSpec {
@@ -215,8 +218,8 @@ impl<'a> Planner<'a> {
         Ok(deploys.into_iter().fold(decided, PlannedJob::deploying))
     }
 
-    /// A name that is written out gets the values of the matrix behind it; a computed
-    /// one says what it wants to say.
+    /// Computes a leg's display name. A literal name gets the matrix values appended, whereas a
+    /// name with expressions is used as evaluated.
     pub(super) fn name(
         &self,
         job: &Job,
@@ -241,7 +244,7 @@ impl<'a> Planner<'a> {
         Ok(name)
     }
 
-    /// A part of the matrix, evaluated.
+    /// Evaluates part of a matrix.
     fn node(&self, node: &Node, contexts: &Contexts) -> Result<Value, String> {
         match node {
             Node::Literal(value, _) => Ok(Value::from_json(value)),
@@ -250,7 +253,7 @@ impl<'a> Planner<'a> {
                 let mut values = Vec::with_capacity(items.len());
                 for item in items {
                     match (item, self.node(item, contexts)?) {
-                        // An expression that gives an array gives its items.
+                        // An expression that evaluates to an array is flattened into the list.
                         (Node::String(_), Value::Array(inner)) => {
                             values.extend_from_slice(inner.items());
                         }

@@ -1,4 +1,7 @@
-//! A concurrency group over the jobs of a call. The protocol stands in the core's `lock.rs`.
+//! Applies a concurrency group to all jobs of a reusable workflow call.
+//!
+//! The planner creates a lock pseudo-job that holds the group for the call. The state machine in
+//! `steading-core` documents the protocol.
 
 use steading_model::Conclusion;
 
@@ -6,19 +9,20 @@ use super::planner::Planner;
 use super::{Group, PlannedJob, SoFar, Verdict};
 use crate::pipeline::Job;
 
-/// How a call stands with its groups.
+/// The state of a call's concurrency locks.
 pub(super) enum Standing {
-    /// It has them all, if it wants any.
+    /// The call holds all of its locks, or needs none.
     Holds,
-    /// It needs this lock before any job of it runs.
+    /// This lock job must be created and acquired before any job of the call runs.
     Wants(Box<PlannedJob>),
     Waits,
-    /// A lock has ended so, before its turn.
+    /// A lock job ended with this conclusion before it acquired its group.
     Refused(Conclusion),
 }
 
 impl Planner<'_> {
-    /// Of a called pipeline; and whether another one has cancelled it in a group that it holds.
+    /// Returns the lock state of a called workflow, and whether another member of a group has
+    /// cancelled a lock that the call held.
     pub(super) fn standing(&self, caller: &Job, so_far: SoFar<'_>) -> (Standing, bool) {
         let (mut key, mut is_lost) = (self.key(""), false);
         for group in &self.within.locks {

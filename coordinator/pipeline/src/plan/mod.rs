@@ -1,4 +1,5 @@
-//! From a pipeline and the results so far to the jobs to create next.
+//! The planner, which decides which jobs to create next from a workflow and the results of its jobs
+//! so far.
 
 mod alike;
 mod alone;
@@ -46,102 +47,110 @@ use results::{JobResult, Results};
 pub use walk::Memo;
 use walk::{Walk, results_so_far};
 
-/// What was submitted, and all that the planner may know besides results.
+/// The submitted workflow and all other inputs to the planner, apart from job results.
 #[derive(Clone, Debug)]
 pub struct Submission<'a> {
     pub pipeline: &'a Pipeline,
-    /// Root `Directory` of the source in the CAS, `HASH/SIZE`.
+    /// Digest (`HASH/SIZE`) of the source's root `Directory` in the content-addressed store.
     pub source: &'a str,
-    /// What checkouts make a `.git` of, likewise; empty where there is nothing.
+    /// Digest (`HASH/SIZE`) of the data from which checkouts build `.git`. Empty if there is no
+    /// such data.
     pub git: &'a str,
-    /// The `github` context. An object.
+    /// The `github` context, as a JSON object.
     pub github: &'a serde_json::Value,
-    /// The `inputs` context, typed. An object.
+    /// The `inputs` context, as a JSON object with typed values.
     pub inputs: &'a serde_json::Value,
-    /// The `vars` context. An object.
+    /// The `vars` context, as a JSON object.
     pub vars: &'a serde_json::Value,
-    /// The variables of each environment, by its name in lower case.
+    /// The variables of each environment, keyed by lowercase environment name.
     pub environment_vars: &'a BTreeMap<String, BTreeMap<String, String>>,
-    /// `--env K=V` of the submission: a layer over the pipeline's `env`.
+    /// Variables from `--env K=V`, which override the workflow's `env`.
     pub env: &'a [(String, String)],
-    /// `None` before it is a run.
+    /// The run being planned, or `None` if the run has not been created yet.
     pub run: Option<RunName<'a>>,
-    /// How many jobs the run has already.
+    /// The number of jobs that the run already has.
     pub jobs: usize,
-    /// The run is being cancelled: only what says `always()` or `cancelled()` starts.
+    /// True if the run is being cancelled. Only jobs whose `if` allows this, as with `always()` or
+    /// `cancelled()`, then start.
     pub cancelled: bool,
     pub site: Site<'a>,
     pub part: &'a Part,
 }
 
 impl Submission<'_> {
-    /// Whether a job may be skipped although its `if` would let it run.
+    /// Whether jobs may be excluded even though their `if` is true. This happens in local runs and
+    /// partial runs.
     pub fn leaves_out(&self) -> bool {
         matches!(self.site, Site::Alone(_)) || !self.part.is_whole()
     }
 }
 
-/// Which run is planned, as `github` tells expressions that the planner evaluates. Specs do not
-/// say it, so that equal jobs of two runs have the same one.
+/// The identity and retry state of the run being planned.
+///
+/// Expressions that the planner evaluates see the identity in the `github` context. Job specs omit
+/// it, so that identical jobs of different runs have identical specs.
 #[derive(Clone, Copy, Debug)]
 pub struct RunName<'a> {
     pub id: &'a str,
-    /// From 1, one more each time that the run is retried.
+    /// The run's attempt number, which starts at 1 and increases with each retry.
     pub attempt: u32,
-    /// Who did that last, if not its submitter.
+    /// The user who last retried the run, if that is not the submitter.
     pub retried_by: Option<&'a str>,
-    /// Of a run that was retried, in the order of the keys.
+    /// For a retried run, the attempt in which each job key was queued, sorted by key.
     pub queued: &'a [Queued<'a>],
-    /// The fates of all jobs so far, if the submission [leaves some out](Submission::leaves_out).
-    /// [`plan_next`] needs only the skipped jobs here.
+    /// The dispositions of all jobs so far, if the submission [may exclude
+    /// jobs](Submission::may_exclude_jobs). [`plan_next`] needs only the skipped jobs here.
     pub fates: &'a [Fate<'a>],
     /// The jobs that a retry removed and that have no successor yet, sorted by key.
     pub replaced: &'a [Replaced<'a>],
 }
 
 impl<'a> RunName<'a> {
-    /// Of a run that has no job of an earlier attempt.
+    /// Describes a run that has no jobs from an earlier attempt.
     pub const fn new(id: &'a str, attempt: u32) -> Self {
         Self { id, attempt, retried_by: None, queued: &[], fates: &[], replaced: &[] }
     }
 }
 
-/// Where the jobs run.
+/// Where the planned jobs will run.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Site<'a> {
-    /// The pipeline is only looked at.
+    /// The workflow is only being checked and will not run.
     #[default]
     Nowhere,
-    /// Beside other runs.
+    /// The jobs run on a farm that is shared with other runs.
     Farm,
     Alone(&'a Alone),
 }
 
-/// A person's machine, where no other run goes on, and no other agent will come.
+/// A developer's machine during `stead run`. It has no other runs, and no other agent will ever
+/// join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alone {
-    /// A job with another environment is left out, and what needs it.
+    /// The environments that the user allowed. A job with any other environment is excluded, along
+    /// with its dependents.
     pub environments: Vec<String>,
-    /// So is one that asks for another label.
+    /// The machine's labels. A job that requires any other label is excluded, along with its
+    /// dependents.
     pub labels: Vec<String>,
-    /// What it has, where that is known. A job that asks for more gets all of it.
+    /// The machine's capacity, if known. Larger requests are capped to this capacity.
     pub resources: Option<Resources>,
 }
 
-/// What to create now.
+/// The jobs to create in one planning round.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     pub jobs: Vec<PlannedJob>,
-    /// What the specs name: to be stored before them.
+    /// Shared blobs that the job specs refer to. They must be stored before the specs.
     pub parts: BTreeMap<Digest, Arc<[u8]>>,
-    /// Every key of the pipeline has its jobs now.
+    /// True if every job of the workflow has now been planned.
     pub complete: bool,
-    /// An expression asked which run it is, and the submission did not say: the plan is none,
-    /// and is made again once it does.
+    /// True if an expression read the run's identity but the submission had no run. The plan is
+    /// then invalid, and must be computed again with `Submission::run` set.
     pub asks_for_run: bool,
 }
 
-/// One job to create. All its needs have ended.
+/// A job to create. All of its `needs` have finished.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedJob {
     pub key: String,
@@ -149,79 +158,85 @@ pub struct PlannedJob {
     pub name: String,
     pub labels: Vec<String>,
     pub resources: Resources,
-    /// Other jobs need this one.
+    /// True if other jobs depend on this job.
     pub needed: bool,
     pub fail_fast: bool,
-    /// 0 is no bound.
+    /// Maximum number of matrix legs that run at once. 0 means no limit.
     pub max_parallel: u32,
     pub continue_on_error: bool,
     pub priority: i32,
     pub spot: Option<Spot>,
-    /// By when it should have ended, milliseconds from when it could start; 0 is no deadline.
+    /// The time within which the job should finish, measured from when it becomes ready to start. 0
+    /// means no deadline.
     pub deadline_ms: u64,
-    /// How often it is tried again after a failure of its own.
+    /// How many times the job is retried after it fails through its own fault.
     pub retries: u32,
     /// `None` if the job cannot have side effects.
     pub credentials: Option<crate::credentials::Credentials>,
     pub concurrency: Option<Group>,
     pub deploys: Option<Deploys>,
-    /// Its `if` holds in a cancelled run, too.
+    /// True if the job's `if` is also true in a cancelled run.
     pub outlives_cancel: bool,
     pub verdict: Verdict,
 }
 
-/// A concurrency group that a run or a job wants to be in.
+/// The concurrency group that a run or job joins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// In lower case: groups whose names differ in case are one.
+    /// The group's name in lowercase, because names are case-insensitive.
     pub name: String,
-    /// Who goes on is cancelled.
+    /// If true, the group's running member is cancelled.
     pub cancel_in_progress: bool,
-    /// All who wait stay in line, instead of the newest alone.
+    /// If true, all waiting members stay queued instead of only the newest.
     pub queue_all: bool,
 }
 
-/// What a job with an environment asks of it.
+/// The deployment that a job with an environment requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deploys {
-    /// In lower case.
+    /// The environment's name in lowercase.
     pub environment: String,
-    /// As `x-steading` names it; empty where it does not.
+    /// The value of `x-steading.release`, or an empty string.
     pub release: String,
-    /// One of its own steps is a rollout; and that says `returns: false`.
+    /// True if the job has a `steading/rollout` step. `one_way` is true if that step disables
+    /// rollback with `returns: false`.
     pub rolls_out: bool,
     pub one_way: bool,
-    /// `environment.deployment`. If it is false, the job's success makes no release live.
+    /// The value of `environment.deployment`. If false, the job's success does not make a release
+    /// live.
     pub deployment: Option<bool>,
 }
 
 /// What to do with a planned job.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
-    /// Its spec, as [`crate::StoredSpec`] reads it.
+    /// Run the job. Holds its spec in the format of [`crate::StoredSpec`].
     Run(Vec<u8>),
-    /// Its `if` said no, and why.
+    /// Skip the job because its `if` is false. Holds the reason.
     Skip(String),
-    /// It counts as skipped, though it would run in a whole run on a farm that has all; and why, as [`Fate`] knows it.
+    /// Record the job as skipped, although it would run in a full run on a fully equipped farm.
+    /// Holds the reason, in a form that [`JobDisposition`] recognizes.
     LeaveOut(String),
-    /// It would have started, had not another leg of a caller's matrix failed, or its call been cancelled. It counts as cancelled, so a retry plans it.
+    /// The job would have started, but another leg of a caller's matrix failed or the call was
+    /// cancelled. The job is recorded as cancelled, so that a retry plans it again.
     Stop(String),
-    /// It cannot start, and why.
+    /// Fail the job without starting it. Holds the reason.
     Fail(String),
-    /// It only takes its concurrency group, for the jobs whose keys begin with its own.
+    /// A pseudo-job that only holds a concurrency group on behalf of the jobs whose keys start with
+    /// its key.
     Lock,
 }
 
-/// Plans. `created` holds the keys whose jobs exist already, `ended` of those the
-/// ones *all* of whose legs have ended. The same arguments give the same plan everywhere.
+/// Computes the next jobs of a run. The result is deterministic.
 ///
-/// A key that is skipped, or cannot start, has ended at once, so that what needs
-/// it is in the same plan.
+/// `created` holds the keys whose jobs already exist. `ended` holds those of them for which *all*
+/// legs have finished. A job that is skipped or cannot start finishes immediately, so its
+/// dependents are included in the same plan.
 ///
 /// # Errors
 ///
-/// The run would have more jobs than any may have, or these be told more than fits into memory.
-/// That is known before they are made.
+/// Fails if the run would exceed the limit on jobs or on the total size of their specs. This is
+/// detected before the excess jobs are built.
 pub fn plan(
     submission: &Submission<'_>,
     ended: &BTreeMap<String, Vec<EndedJob>>,
@@ -231,12 +246,12 @@ pub fn plan(
     plan_next(submission, ended, created, &mut Memo::default(), all_fates)
 }
 
-/// Plans the same jobs as [`plan`], but skips the work that `memo` has recorded in the run's earlier
-/// plans. `all_fates` is called only for the run's last plan.
+/// Plans the same jobs as [`plan`], but skips the work that `memo` has recorded in the run's
+/// earlier plans. `all_fates` is called only for the run's last plan.
 ///
 /// # Errors
 ///
-/// As [`plan`].
+/// Same as [`plan`].
 pub fn plan_next<'f>(
     submission: &Submission<'_>,
     ended: &BTreeMap<String, Vec<EndedJob>>,
@@ -270,7 +285,7 @@ pub fn plan_next<'f>(
     Ok(Plan { jobs, parts, complete, asks_for_run })
 }
 
-/// What the run has come to, by full keys.
+/// The jobs that the run has created and finished so far, by run-wide key.
 #[derive(Clone, Copy, Debug)]
 struct SoFar<'a> {
     ended: &'a BTreeMap<String, Vec<EndedJob>>,
@@ -278,7 +293,7 @@ struct SoFar<'a> {
     memo: &'a RefCell<Memo>,
 }
 
-/// How far a workflow is planned.
+/// The result of planning one workflow.
 struct Planned<'a> {
     /// Whether every job of the workflow has been created or planned.
     complete: bool,
@@ -334,29 +349,32 @@ fn plan_pipeline<'a>(
     Planned { complete, results }
 }
 
-/// The concurrency group of the whole run. `github` must tell runs apart wherever the
-/// pipeline does, or they would share what each means to have for itself.
+/// Evaluates the concurrency group of the whole run.
+///
+/// The `github` context must identify the run if the group's expression depends on that identity.
+/// Otherwise separate runs would end up in the same group.
 ///
 /// # Errors
 ///
-/// What is wrong with `concurrency`, with its place.
+/// Returns a message with the position of the invalid `concurrency`.
 pub fn run_group(submission: &Submission<'_>) -> Result<Option<Group>, String> {
     let Some(wants) = &submission.pipeline.concurrency else { return Ok(None) };
     let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
     let group = planner.group(wants, &planner.contexts(&Value::Null))?;
-    // A part does not do the work of a run that it would end, or take the place of.
+    // A partial run does not do the work of a full run, so it must not cancel or replace another
+    // run.
     let waiting = |group| Group { cancel_in_progress: false, queue_all: true, ..group };
     Ok(if submission.part.is_whole() { group } else { group.map(waiting) })
 }
 
-/// What `run-name` comes to. A run is not refused for that.
+/// Evaluates `run-name`. Errors yield `None`, because a bad name must not reject the run.
 pub fn run_name(submission: &Submission<'_>) -> Option<String> {
     let text = submission.pipeline.run_name.as_ref()?;
     let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
     Some(planner.value("run-name", text, &planner.contexts(&Value::Null)).ok()?.to_text())
 }
 
-/// The legs of a job whose needs have ended; at least one.
+/// Plans the legs of a job whose `needs` have finished. Returns at least one leg.
 fn plan_job<'a>(planner: &Planner<'a>, results: &Results<'_>, job: &'a Job) -> Vec<PlannedJob> {
     let needs = results.needs_context(&job.needs);
     let contexts = planner.contexts(&needs);
@@ -371,7 +389,7 @@ fn plan_job<'a>(planner: &Planner<'a>, results: &Results<'_>, job: &'a Job) -> V
 }
 
 impl PlannedJob {
-    /// About what it takes, bytes.
+    /// Approximate memory use in bytes.
     fn bytes(&self) -> usize {
         let labels = self.labels.iter().map(String::len).sum::<usize>();
         let group = self.concurrency.as_ref().map_or(0, |group| group.name.len());
@@ -388,7 +406,7 @@ impl PlannedJob {
 }
 
 impl Verdict {
-    /// How a job ends that never runs.
+    /// The conclusion of a job that ends without running, or `None` if the job is scheduled.
     const fn conclusion(&self) -> Option<Conclusion> {
         match self {
             Self::Run(_) | Self::Lock => None,

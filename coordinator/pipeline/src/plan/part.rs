@@ -10,7 +10,7 @@
 //!   matrix does not have the value, the job that defines the matrix fails instead of being
 //!   excluded.
 //! - When it plans the run's last jobs, the planner checks that the selected jobs have run (see
-//!   `asked.rs`).
+//!   `Planner::check_requested_jobs_ran`).
 //!
 //! The selection is a field of the submission, both locally and on a farm. A coordinator that does
 //! not know the field would run the whole workflow, including its deployments. The CLI therefore
@@ -35,20 +35,20 @@ use crate::expression::template::has_expression;
 use crate::matrix::Combination;
 use crate::pipeline::{Job, Node, Pipeline};
 
-/// What is wanted of a pipeline; by default all of it.
+/// The jobs and matrix legs selected for a run. The default selects the whole workflow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
-    /// Only these jobs run, with those that they need. Empty: all.
+    /// The IDs of the jobs to run, together with their `needs`. Empty selects all jobs.
     pub jobs: Vec<String>,
-    /// Only legs run whose matrix has one of these values, where any leg of their job has these keys. `a.b` is
-    /// `b` of the object `a`.
+    /// The allowed values for each matrix key. A key restricts only those jobs whose matrix has the
+    /// key. `a.b` refers to the member `b` of the object `a`.
     pub matrix: BTreeMap<String, Vec<String>>,
 }
 
-/// How much is told of the values that a matrix has, bytes.
+/// Maximum length in bytes of the list of available matrix values in an error message.
 const VALUES_BYTES_MAX: usize = 400;
 
-/// As the command line has it; nothing of the whole.
+/// Formats the selection as command-line options. The default selection is an empty string.
 impl std::fmt::Display for Part {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let jobs = self.jobs.iter().map(|job| format!("--job {job}"));
@@ -60,16 +60,17 @@ impl std::fmt::Display for Part {
 }
 
 impl Part {
-    /// Whether nothing is left out.
+    /// Whether the whole workflow is selected.
     pub fn is_whole(&self) -> bool {
         self.jobs.is_empty() && self.matrix.is_empty()
     }
 
-    /// The keys of the jobs that are wanted, with what they need; none: all are.
+    /// The keys of the selected jobs and their transitive `needs`, or `None` if all jobs are
+    /// selected.
     ///
     /// # Errors
     ///
-    /// The pipeline has no such job.
+    /// Fails if a selected job does not exist.
     pub fn chosen<'a>(
         &'a self,
         pipeline: &'a Pipeline,
@@ -102,7 +103,8 @@ impl Part {
         Ok(Some(chosen))
     }
 
-    /// Refuses a key or a value that no matrix has, or may come to have. No matrix is multiplied out for that.
+    /// Rejects a `--matrix` key or value that no matrix has or could produce. The check does not
+    /// expand any matrix.
     pub(super) fn check_matrix<'a>(
         &'a self,
         pipeline: &Pipeline,
@@ -119,7 +121,8 @@ impl Part {
             (with_called(own.clone(), |_| true), with_called(own, |it| legs.fits(it)));
         for (key, wanted) in &self.matrix {
             let (all, of_fitting) = (Written::of(&jobs, key), Written::of(&fitting, key));
-            // Were it a slip, all their legs would run, whatever the expression gives and whether or not it is ever asked.
+            // If the key were a typo, every leg of the literal matrices would run, regardless of
+            // the expression's result or whether it is ever evaluated.
             let is_written =
                 |job: &&Job| job.strategy.matrix.is_some() && !Written::of(&[job], key).is_open;
             if all.is_open && !all.is_named && named.iter().any(is_written) {
@@ -148,7 +151,7 @@ impl Part {
     }
 }
 
-/// Those of the jobs that `counts` takes, and likewise of all that these call.
+/// Collects the jobs that satisfy `counts`, and recursively the called jobs that satisfy it.
 pub(super) fn with_called<'j>(
     own: impl Iterator<Item = &'j Job>,
     counts: impl Fn(&Job) -> bool,
@@ -163,25 +166,26 @@ pub(super) fn with_called<'j>(
     jobs
 }
 
-/// Which legs of a run are wanted.
+/// Applies the `--matrix` selection to the legs of a run's jobs.
 #[derive(Debug, Default)]
 pub(super) struct Legs<'a> {
     matrix: Vec<(&'a String, &'a Vec<String>)>,
-    /// Keys and values that only an expression can give.
+    /// Selected key-value pairs that only an expression could produce.
     pub(super) unwritten: Vec<(&'a str, &'a str)>,
-    /// The run is walked through once more, to fill `computed`.
+    /// True during the extra walk over the run that fills `computed`.
     pub(super) is_noting: Cell<bool>,
-    /// By the addresses of jobs whose matrix was computed: which of the wanted keys and values it came to have.
+    /// The selected key-value pairs that each computed matrix contained, keyed by the job's
+    /// address.
     computed: RefCell<BTreeMap<usize, BTreeSet<(&'a str, &'a str)>>>,
 }
 
 impl Legs<'_> {
-    /// Whether an expression may give the job a wanted value.
+    /// Whether an expression in the job's matrix could produce a selected value.
     pub(super) fn is_computed(&self, job: &Job) -> bool {
         self.matrix.iter().any(|(key, _)| Written::of(&[job], key).is_open)
     }
 
-    /// What such a matrix came to.
+    /// Records which selected values a computed matrix contained.
     pub(super) fn note(&self, job: &Job, legs: &[&Combination]) {
         let mut computed = self.computed.borrow_mut();
         let has = computed.entry(from_ref(job).addr()).or_default();
@@ -192,7 +196,8 @@ impl Legs<'_> {
         }
     }
 
-    /// Whether its file gives the job a leg with this value, or an expression has, or might have had it been asked.
+    /// Whether the job has a leg with this value, either literally or from an expression. An
+    /// expression that was never evaluated is assumed to match.
     pub(super) fn may_have(&self, job: &Job, key: &str, value: &str) -> bool {
         let own = Written::of(&[job], key);
         match self.computed.borrow().get(&from_ref(job).addr()) {
@@ -201,7 +206,7 @@ impl Legs<'_> {
         }
     }
 
-    /// Those of a job's legs that are wanted, or else what becomes of the job.
+    /// Filters a job's legs by the selection. If no leg remains, returns the verdict for the job.
     pub(super) fn wanted<T>(
         &self,
         job: &Job,
@@ -209,7 +214,7 @@ impl Legs<'_> {
         matrix: impl Fn(&T) -> Option<&Combination>,
     ) -> Result<Vec<T>, Verdict> {
         let mut is_wanted = vec![true; legs.len()];
-        // What it has at a key where it has nothing that is wanted.
+        // The available values of the first key that has no selected value, for the message.
         let mut instead = None;
         for (key, wanted) in &self.matrix {
             let column = legs
@@ -237,7 +242,8 @@ impl Legs<'_> {
             None => Err(Verdict::Fail(
                 "no matrix combination matches all `--matrix` values at once".to_owned(),
             )),
-            // A value that is written nowhere may be a slip, which no later job would find if it needs this one.
+            // A value that appears in no literal matrix may be a typo. Fail here, because a
+            // dependent job would never get to check the value.
             Some(there) if !self.unwritten.is_empty() => Err(Verdict::Fail(format!(
                 "no matrix combination matches `--matrix`; available: {there}"
             ))),
@@ -245,7 +251,7 @@ impl Legs<'_> {
         }
     }
 
-    /// Whether it may have a leg that is wanted, for all that its file says.
+    /// Whether the job could have a selected leg, judging by the workflow file alone.
     fn fits(&self, job: &Job) -> bool {
         self.matrix.iter().all(|(key, wanted)| {
             let own = Written::of(&[job], key);
@@ -254,18 +260,18 @@ impl Legs<'_> {
     }
 }
 
-/// The values that its file gives a job at this key of its matrix.
+/// The literal values of `key` in the job's matrix.
 pub(super) fn written(job: &Job, key: &str) -> Vec<String> {
     Vec::from_iter(Written::of(&[job], key).values.iter().map(text))
 }
 
-/// What files say of one key of their matrices.
+/// The static information that workflow files give about one matrix key.
 #[derive(Debug, Default)]
 struct Written {
     values: Vec<Value>,
-    /// An expression may give more.
+    /// True if an expression could produce further values.
     is_open: bool,
-    /// The key stands there, whatever its values are.
+    /// True if the key appears literally, whatever its values are.
     is_named: bool,
 }
 
@@ -338,7 +344,8 @@ fn check_value(values: &[Value], key: &str, wanted: &str) -> Result<(), String> 
     }
 }
 
-/// The positions of the values that are this one. `1.10` in the file is 1.1, and is meant unless another has that text.
+/// Returns the indexes of the values that match `wanted`. YAML reads `1.10` as the number 1.1, so a
+/// numeric comparison is used if no value matches as text.
 fn having(values: &[Value], wanted: &str) -> Vec<usize> {
     let those = |is_it: &dyn Fn(&Value) -> bool| {
         Vec::from_iter((0..values.len()).filter(|at| is_it(&values[*at])))
@@ -351,7 +358,7 @@ fn having(values: &[Value], wanted: &str) -> Vec<usize> {
     }
 }
 
-/// For a message.
+/// Formats the available values of `key` for an error message.
 fn told(key: &str, values: &[Value]) -> String {
     let pair = |value: &Value| match value {
         Value::Object(_) => format!("`{key}.NAME=VALUE` for any field of `{}`", text(value)),
@@ -373,7 +380,8 @@ fn value_of(leg: &Combination, key: &str) -> Option<Value> {
     leg.get(key).cloned().or_else(|| within(leg.get(name)?, rest))
 }
 
-/// What the key says behind this name of a matrix; none where it is of another.
+/// Returns the member path in `key` after the matrix variable `name`, or `None` if `key` refers to
+/// another variable.
 fn rest_of<'k>(key: &'k str, name: &str) -> Option<&'k str> {
     let (first, rest) = key.split_once('.').unwrap_or((key, ""));
     if key.eq_ignore_ascii_case(name) {
@@ -383,7 +391,7 @@ fn rest_of<'k>(key: &'k str, name: &str) -> Option<&'k str> {
     }
 }
 
-/// The member at this path, as `b.c`; the value itself where that is empty.
+/// Follows a dotted path such as `b.c` into `value`. An empty path returns `value` itself.
 fn within(value: &Value, path: &str) -> Option<Value> {
     let member = |value: Value, name| match value {
         Value::Object(object) => object.get(name).cloned(),

@@ -1,4 +1,5 @@
-//! What all jobs of one pipeline share: where it stands among its callers, and how its expressions get values.
+//! The planning state shared by all jobs of one workflow: the settings inherited from its callers,
+//! and the contexts for evaluating its expressions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -16,50 +17,52 @@ use crate::job::{Callers, MatrixPosition, SecretScope, Text};
 use crate::pipeline::{Job, Pipeline};
 use crate::rights::{CacheMode, ID_TOKEN, Level, Permissions};
 
-/// Of a key's digest, how many hexadecimal digits it ends in where it would be too long.
+/// The number of hexadecimal digest digits appended to a job key that had to be truncated.
 const KEY_DIGEST_DIGITS: usize = 32;
 
-/// What all jobs of one pipeline share, be it the submitted one or one that is called.
+/// Plans the jobs of one workflow, either the submitted workflow or one leg of a called workflow.
 pub(super) struct Planner<'a> {
     pub(super) submission: &'a Submission<'a>,
     pub(super) pipeline: &'a Pipeline,
     pub(super) within: Within,
-    /// The places of the calling jobs in their matrices, outermost first.
+    /// The positions of the calling jobs in their matrices, outermost first.
     pub(super) matrices: Vec<MatrixPosition>,
     pub(super) github: Value,
     pub(super) inputs: Value,
     pub(super) inputs_of_run: Value,
     vars: Value,
     pub(super) ledger: Rc<Ledger<'a>>,
-    /// Keys of the only jobs that are wanted of this pipeline; none: all are.
+    /// The keys of the selected jobs in this workflow. `None` selects all jobs.
     pub(super) chosen: Option<BTreeSet<&'a str>>,
     pub(super) wanted_legs: Rc<Legs<'a>>,
 }
 
-/// Where a called pipeline stands, and what its callers give it. The default is the submitted one.
+/// The prefixes and settings that a called workflow inherits from its callers. The submitted
+/// workflow uses the default value.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Within {
-    /// Stands before the keys of its jobs: `deploy/`, or `deploy:2/` for the third leg of a matrix.
+    /// The prefix of job keys, such as `deploy/`, or `deploy:2/` for the third leg of a matrix.
     pub(super) keys: String,
-    /// Stands before their names: `Deploy / `.
+    /// The prefix of job names, such as `Deploy / `.
     pub(super) names: String,
     pub(super) callers: Option<Callers>,
-    /// Somebody waits for its result.
+    /// True if another job or leg depends on the call's result.
     pub(super) needed: bool,
-    /// None: as the run.
+    /// Overrides the halt state. `None` uses the state of the run.
     pub(super) halt: Option<Halt>,
-    /// By attempts of the run.
+    /// The call's inputs in earlier attempts of the run, by attempt number.
     pub(super) earlier_inputs: BTreeMap<u32, Value>,
     pub(super) secrets: Vec<Rc<SecretScope>>,
     pub(super) permissions: Option<Permissions>,
-    /// A caller lacks `id-token: write`, if only by saying nothing.
+    /// True if any caller lacks `id-token: write`, including a caller that sets no permissions.
     pub(super) without_identity: bool,
     pub(super) cache_mode: Option<CacheMode>,
-    /// For its one job.
+    /// The call's concurrency group, if it can be applied directly to the workflow's only job.
     pub(super) group: Option<Group>,
-    /// Else for all of them together: the caller's, then its own.
+    /// Otherwise, the groups that lock the call as a whole: first the calling job's group, then the
+    /// called workflow's.
     pub(super) locks: Vec<Group>,
-    /// For jobs that say nothing of these, likewise.
+    /// This field and the following ones are defaults for jobs that do not set their own.
     pub(super) resources: Resources,
     pub(super) priority: Option<i32>,
     pub(super) spot: Option<Spot>,
@@ -68,14 +71,14 @@ pub(super) struct Within {
     pub(super) repeatable: Option<bool>,
 }
 
-/// Why a pipeline does not start its ordinary jobs.
+/// The reason, if any, why a workflow starts no more ordinary jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Halt {
     No,
     Cancelled,
     /// Another leg of a caller's matrix has failed.
     Stopped,
-    /// A newer call has cancelled this one, in their concurrency group.
+    /// A newer run or job in the same concurrency group has cancelled this call.
     Lost,
 }
 
@@ -109,7 +112,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The planner of a called pipeline.
+    /// Creates the planner for a called workflow.
     pub(super) fn of_called(&self, pipeline: &'a Pipeline, inputs: Value, within: Within) -> Self {
         Self {
             submission: self.submission,
@@ -126,7 +129,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The contexts of a job before its matrix.
+    /// The contexts available to a job before its matrix is expanded.
     pub(super) fn contexts(&self, needs: &Value) -> Contexts {
         let mut contexts = Contexts::with(self.ledger.documents.clone());
         contexts.set("github", self.github.clone());
@@ -136,10 +139,11 @@ impl<'a> Planner<'a> {
         contexts
     }
 
-    /// A job that never runs.
+    /// Builds a planned job with the given verdict and the scheduling settings that need no
+    /// evaluation.
     pub(super) fn decided(&self, job: &Job, verdict: Verdict) -> PlannedJob {
         let within = &self.within;
-        // Whoever stands closer to the job says it.
+        // The most specific setting wins: the job, then its workflow, then the caller.
         let own = Some(self.pipeline.priority).filter(|priority| *priority != 0);
         let priority = job.priority.or(own).or(within.priority);
         PlannedJob {
@@ -164,7 +168,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The key of a job among all of the run.
+    /// Returns a job's run-wide key. An overlong key is truncated and ends in a digest.
     pub(super) fn key(&self, job: &str) -> String {
         let mut key = format!("{}{job}", self.within.keys);
         if key.len() > NAME_BYTES_MAX {
@@ -184,18 +188,20 @@ impl<'a> Planner<'a> {
         self.within.needed
     }
 
-    /// What the job asks for of a machine.
+    /// The CPU and memory that the job requests.
     pub(super) fn resources(&self, job: &Job) -> Resources {
         let own = Some(job.resources).filter(|it| *it != Resources::default());
         let asked = own.unwrap_or(self.within.resources);
         match self.submission.site {
-            // The smaller one of each: no larger machine will come.
+            // Cap each resource at the machine's capacity, because a local run will never get a
+            // larger machine.
             Site::Alone(Alone { resources: Some(all), .. }) => asked.minus(asked.minus(*all)),
             _ => asked,
         }
     }
 
-    /// What the job's token may do, if somebody says it.
+    /// The permissions of the job's token, or `None` if neither the job, its workflow nor a caller
+    /// sets any.
     pub(super) fn permissions(&self, job: &Job) -> Option<Permissions> {
         let own = job.permissions.as_ref().or(self.pipeline.permissions.as_ref());
         let mut permissions = own.or(self.within.permissions.as_ref())?.clone();
@@ -205,7 +211,7 @@ impl<'a> Planner<'a> {
         Some(permissions)
     }
 
-    /// A called pipeline gets no more than its caller has.
+    /// The job's cache mode. A called workflow never gets more access than its caller.
     pub(super) fn cache_mode(&self, job: &Job) -> Option<CacheMode> {
         match (job.cache_mode.or(self.pipeline.cache_mode), self.within.cache_mode) {
             (Some(own), Some(given)) => Some(own.and(given)),
@@ -218,7 +224,7 @@ impl<'a> Planner<'a> {
         self.within.halt.unwrap_or(of_run)
     }
 
-    /// Whether the keys of its jobs begin with all that stands before them, however long they are.
+    /// Whether the key prefix is short enough to survive when job keys are truncated.
     pub(super) fn has_whole_keys(&self) -> bool {
         self.within.keys.len() + KEY_DIGEST_DIGITS < NAME_BYTES_MAX
     }
@@ -227,7 +233,7 @@ impl<'a> Planner<'a> {
         &self.pipeline.file
     }
 
-    /// What is wrong at a text, behind `FILE:LINE:COLUMN`, as diagnostics write it.
+    /// Formats an error message with the prefix `FILE:LINE:COLUMN`, like a parser diagnostic.
     pub(super) fn wrong(&self, at: &Text, why: impl Display) -> String {
         match at.line {
             0 => format!("{}: {why}", self.file()),
@@ -246,7 +252,8 @@ impl<'a> Planner<'a> {
             .map_err(|error| self.wrong(text, format!("`{what}`: {error}")))
     }
 
-    /// `None` where there is no text, or its expression comes to nothing.
+    /// Evaluates an optional boolean setting. Returns `None` if the setting is absent or evaluates
+    /// to an empty string.
     pub(super) fn boolean(
         &self,
         what: &str,
@@ -266,7 +273,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// `None` where there is no text, or its expression comes to nothing.
+    /// Evaluates an optional numeric setting. Returns `None` if the setting is absent or evaluates
+    /// to an empty string.
     pub(super) fn number(
         &self,
         what: &str,
@@ -291,7 +299,7 @@ pub(super) fn literal_name(job: &Job) -> &str {
     literal.filter(|name| !name.is_empty() && !has_expression(name)).unwrap_or(&job.key)
 }
 
-/// A text that evaluates to itself, whatever is in it.
+/// Escapes a string so that interpolating it yields the original string.
 pub(super) fn verbatim(value: &str) -> String {
     if has_expression(value) {
         format!("${{{{ '{}' }}}}", value.replace('\'', "''"))

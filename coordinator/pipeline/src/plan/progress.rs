@@ -56,7 +56,7 @@ impl<R> Progress<R> {
         }
     }
 
-    /// Removes a job from the frontier, if it is there.
+    /// Removes a job from the frontier, if present.
     pub(super) fn close(&mut self, at: usize) {
         self.open -= usize::from(self.frontier.remove(&at));
     }

@@ -28,14 +28,15 @@ use crate::expression::{self, Contexts, Members, World as _};
 use crate::job::Text;
 use crate::pipeline::Job;
 
-/// Whether the job's `if` would hold, were the run cancelled.
+/// Whether the job's `if` would be true if the run were cancelled.
 pub(super) fn outlives_cancel(results: &Results<'_>, job: &Job, contexts: &Contexts) -> bool {
     let cancelled = Ancestors::new(results, job, true);
     let holds = |it: &Text| expression::condition(&it.value, contexts, &cancelled).unwrap_or(false);
     job.condition.as_ref().is_some_and(holds)
 }
 
-/// Why the job does not start, if its `if` does not let it.
+/// Evaluates the job's `if`. Returns the verdict for a job that must not start, or `None` if the
+/// job may start.
 pub(super) fn refusal(
     planner: &Planner<'_>,
     results: &Results<'_>,
@@ -51,12 +52,14 @@ pub(super) fn refusal(
             .unwrap_or(true)
     };
     match expression::condition(condition, contexts, &ancestors) {
-        // Nothing else may tell that this call has not done its work.
+        // Record the job as cancelled, because nothing else might show that the call did not finish
+        // its work.
         Ok(false) if halt == Halt::Lost => Some(Verdict::Stop(
             "the calling job was cancelled by a newer run or job in the same concurrency group"
                 .to_owned(),
         )),
-        // Likewise: with what has succeeded before, it would be a success.
+        // Record the job as cancelled. If it were only skipped, the jobs that already succeeded
+        // would make the call look successful.
         Ok(false) if halt == Halt::Cancelled && !planner.within.keys.is_empty() && would_run() => {
             Some(Verdict::Stop("the run was cancelled".to_owned()))
         }
@@ -69,7 +72,9 @@ pub(super) fn refusal(
             Some(Verdict::Skip(why.to_owned()))
         }
         Ok(true) => {
-            // Nothing was cancelled that `cancelled()` would have to undo: so both must hold.
+            // `fail-fast` cancelled nothing that a `cancelled()` job would have to undo. The job
+            // therefore needs a true `if` here, and must also follow a failure or survive a
+            // cancellation.
             let tidies = || ancestors.failure(&[]) || outlives_cancel(results, job, contexts);
             let why = "another matrix job failed and `fail-fast` is enabled";
             (halt == Halt::Stopped && !tidies()).then(|| Verdict::Stop(why.to_owned()))
@@ -81,7 +86,8 @@ pub(super) fn refusal(
     }
 }
 
-/// For who asks how a job ended, and is not heard.
+/// Returns a hint for an `if` that tests a job's result but is overridden by the implicit
+/// `success()`.
 fn remedy(condition: &str) -> &'static str {
     match condition.contains(".result") {
         true => "; to run it anyway, add `always()`, `failure()` or `!cancelled()` to its `if`",
@@ -89,7 +95,7 @@ fn remedy(condition: &str) -> &'static str {
     }
 }
 
-/// What becomes of a job whose `if` is false.
+/// Decides whether a job with a false `if` is skipped or excluded, and explains why.
 fn skipped(
     planner: &Planner<'_>,
     results: &Results<'_>,
@@ -109,7 +115,8 @@ fn skipped(
     beyond_results.read_beyond(Some("result"), condition, true, "needs");
     let needs = || job.needs.iter().map(|need| need.key.as_str());
     let why = is_false(&whole_contexts, &whole);
-    // What was not written may be just what is asked for, also where a job that has run passes it on.
+    // The condition may depend on an output that an excluded job never wrote, even if a job that
+    // did run passes the output on.
     let mut writers = needs().filter(|it| why.is_some() && beyond_results.has(&it.to_lowercase()));
     let unknown = writers.find_map(|it| results.unwritten_for(it));
     let asked = needs().find(|it| results.is_left_out(it) && read.has(&it.to_lowercase()));
@@ -121,7 +128,8 @@ fn skipped(
             let why = format!("{DEPENDS_ON} `{need}`, which was fully or partly excluded");
             let left_out = needs().filter(|it| results.is_left_out(it)).chain([need]);
             let hint = planner.own_legs(results, left_out.filter_map(|it| results.job(it)));
-            // Half of it would be another command.
+            // Drop a hint that would be truncated, because a partial list of options would do
+            // something else.
             let hint = hint.filter(|it| why.len() + it.len() <= OUTCOME_MESSAGE_BYTES_MAX);
             let more = hint.or_else(|| Some(format!("; {}", seen()?)));
             return Verdict::LeaveOut(why + more.as_deref().unwrap_or(remedy(condition)));

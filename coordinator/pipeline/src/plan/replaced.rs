@@ -1,9 +1,9 @@
-//! Keeps the failures and logs of the jobs that a retry plans again.
+//! Preserves the failures and logs of the jobs that a retry plans again.
 //!
-//! A retry removes such jobs and sets their attempts aside. The next job with the same key and name
-//! inherits the attempts. A matrix or a reusable workflow call that does not start is normally one
-//! placeholder job, which could inherit from only one of its earlier jobs. After a retry, the plan
-//! therefore has one placeholder for each earlier job.
+//! A retry removes such jobs and keeps their attempts as superseded attempts. The next job with the
+//! same key and name inherits the attempts. A matrix or a reusable workflow call that does not
+//! start is normally one placeholder job, which could inherit from only one of its earlier jobs.
+//! After a retry, the plan therefore has one placeholder for each earlier job.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! How the jobs before a job ended: one result a key, however many legs it had.
+//! Combines the legs of each finished job into one result, and provides the `needs` context and the
+//! status functions for dependent jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,28 +12,33 @@ use crate::expression::{Nothing, Object, Status, Value, World};
 use crate::job::EndedJob;
 use crate::pipeline::{Job, Need, Pipeline};
 
-/// How far back, and among how many needs of each job, the one is looked for that keeps another from running.
+/// Limits both the depth and the number of `needs` per job that are searched to explain why a job
+/// was skipped.
 const LOOKED_BACK_MAX: usize = 8;
 
-/// The result of a key.
+/// The combined result of all legs of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JobResult {
     pub(super) conclusion: Conclusion,
     pub(super) outputs: BTreeMap<String, String>,
-    /// A leg of it was left out, or a job that it calls.
+    /// True if one of the job's legs, or a job that it calls, was excluded.
     pub(super) is_in_part: bool,
-    /// It is cancelled, and so is a leg of it with an environment, or such a job that it calls, and not for its time. What comes
-    /// behind it runs only if it would in a cancelled run, too: else `!cancelled() && !failure()` would go on without the approval.
+    /// True if the job is cancelled, and one of its legs or called jobs has an environment and was
+    /// cancelled for a reason other than a timeout.
+    ///
+    /// Dependents then run only if they would also run in a cancelled run. Otherwise
+    /// `!cancelled() && !failure()` would bypass the deployment's approval.
     pub(super) is_withheld: bool,
 }
 
 impl JobResult {
-    /// Without outputs.
+    /// Creates a result without outputs.
     pub(super) const fn bare(conclusion: Conclusion) -> Self {
         Self { conclusion, outputs: BTreeMap::new(), is_in_part: false, is_withheld: false }
     }
 
-    /// Of legs none of which runs.
+    /// The result of a job that the planner has decided without running it. Returns `None` if any
+    /// leg is going to run.
     pub(super) fn of_decided(legs: &[PlannedJob]) -> Option<Self> {
         let ends = legs.iter().map(|leg| Some((leg.verdict.conclusion()?, leg.continue_on_error)));
         let conclusion = of_legs(ends.collect::<Option<Vec<_>>>()?.into_iter());
@@ -40,28 +46,29 @@ impl JobResult {
         Some(Self { is_in_part, ..Self::bare(conclusion) })
     }
 
-    /// Whether it counts as skipped for that alone.
+    /// Whether the job counts as skipped only because of an exclusion.
     fn is_left_out(&self) -> bool {
         self.is_in_part && self.conclusion == Conclusion::Skipped
     }
 
-    /// `as_whole`: what was left out is taken to have gone well.
+    /// The conclusion that dependents see. With `assume_full_run`, an excluded job counts as
+    /// successful.
     fn seen(&self, as_whole: bool) -> Conclusion {
         if as_whole && self.is_left_out() { Conclusion::Success } else { self.conclusion }
     }
 }
 
-/// The results of the jobs of one workflow that have ended.
+/// The results of one workflow's finished jobs.
 #[derive(Debug)]
 pub(super) struct Results<'a> {
     pipeline: &'a Pipeline,
     /// Holds the settled results.
     pub(super) progress: Arc<Progress<Ended>>,
-    /// The results that hold only for this plan, by position.
+    /// Results that are valid only for this plan, keyed by the job's position in the workflow.
     unsettled: BTreeMap<usize, Ended>,
 }
 
-/// A job that has ended.
+/// The result of a finished job, with a summary of its dependencies.
 #[derive(Clone, Debug)]
 pub(super) struct Ended {
     result: JobResult,
@@ -71,13 +78,13 @@ pub(super) struct Ended {
 /// A summary of a job and of all jobs that it needs, directly or indirectly.
 #[derive(Clone, Copy, Debug, Default)]
 struct Upstream {
-    /// One of the jobs failed.
+    /// True if any of the jobs failed.
     failed: bool,
-    /// One of the jobs [is withheld](JobResult::is_withheld).
+    /// True if any of the jobs [is withheld](JobResult::is_withheld).
     withheld: bool,
-    /// One of the jobs did not succeed, and was not left out.
+    /// True if any of the jobs neither succeeded nor was excluded.
     imperfect: bool,
-    /// The position of the nearest job that was left out.
+    /// The position of the nearest excluded job.
     left_out: Option<usize>,
 }
 
@@ -122,7 +129,7 @@ impl<'a> Results<'a> {
         self.result(key).is_some_and(JobResult::is_left_out)
     }
 
-    /// Whether any part of the workflow was left out.
+    /// Whether any part of the workflow was excluded.
     pub(super) fn is_in_part(&self) -> bool {
         self.all().any(|it| it.is_in_part)
     }
@@ -132,17 +139,17 @@ impl<'a> Results<'a> {
         self.all().any(|it| it.is_withheld)
     }
 
-    /// Whether the job needs such a one, directly or not.
+    /// Whether any direct or transitive dependency of `job` [is withheld](JobResult::is_withheld).
     pub(super) fn is_behind_withheld(&self, job: &Job) -> bool {
         self.upstream(job).withheld
     }
 
-    /// A job that was left out and that `job` needs, directly or indirectly.
+    /// Returns an excluded job that `job` needs, directly or transitively.
     pub(super) fn left_out_before(&self, job: &Job) -> Option<&'a str> {
         Some(self.pipeline.jobs.get(self.upstream(job).left_out?)?.key.as_str())
     }
 
-    /// A job that was left out, and whose absence may have changed the outputs of `key`.
+    /// Returns an excluded job whose absence may have changed the outputs of `key`.
     pub(super) fn unwritten_for(&self, key: &str) -> Option<&'a str> {
         let (job, result) = (self.job(key)?, self.result(key)?);
         match result.conclusion {
@@ -189,7 +196,8 @@ impl<'a> Results<'a> {
         self.context(needs.iter().map(|need| need.key.as_str()), false)
     }
 
-    /// The same, had all gone well that was left out. What that would have written, nobody knows.
+    /// The `needs` context as if every excluded job had succeeded. The outputs of those jobs remain
+    /// unknown.
     pub(super) fn needs_as_whole(&self, needs: &[Need]) -> Value {
         self.context(needs.iter().map(|need| need.key.as_str()), true)
     }
@@ -208,8 +216,9 @@ impl<'a> Results<'a> {
     }
 }
 
-/// One result of the legs of a call, which are pipelines. The outputs of those that succeeded win. Where a job of
-/// them was left out, nothing may be made of the others alone.
+/// Combines the results of a call's legs. Outputs from successful legs take precedence. If any
+/// called job was excluded, success becomes skipped, so that dependents do not build on partial
+/// results.
 pub(super) fn of_calls(mut legs: Vec<JobResult>) -> JobResult {
     let is_in_part = legs.iter().any(|leg| leg.is_in_part);
     legs.sort_by_key(|leg| leg.conclusion == Conclusion::Success);
@@ -225,8 +234,8 @@ pub(super) fn of_calls(mut legs: Vec<JobResult>) -> JobResult {
     }
 }
 
-/// One result of several legs, in the order in which they ended. Of an output that several wrote,
-/// the last one's wins that wrote anything.
+/// Combines the results of a job's legs, given in the order in which they finished. For each
+/// output, the last non-empty value wins.
 pub(super) fn summarise(job: &Job, legs: &[EndedJob], is_in_part: bool) -> JobResult {
     let conclusion = of_legs(legs.iter().map(|leg| (leg.conclusion, leg.continue_on_error)));
     let was_cancelled = |leg: &EndedJob| {
@@ -254,7 +263,8 @@ fn last_written<'o>(
     outputs
 }
 
-/// The same of one job's legs: where one was left out, nothing may be made of the others alone.
+/// Combines the conclusions of a job's legs. If any leg was excluded, success becomes skipped, so
+/// that dependents do not build on partial results.
 fn of_legs(legs: impl Iterator<Item = (Conclusion, bool)> + Clone) -> Conclusion {
     let left_out = legs.clone().any(|(conclusion, _)| conclusion == Conclusion::Skipped);
     match summary(legs) {
@@ -263,8 +273,8 @@ fn of_legs(legs: impl Iterator<Item = (Conclusion, bool)> + Clone) -> Conclusion
     }
 }
 
-/// A failure that may be counts as a success. Then the worst of the legs; skipped only
-/// if all are.
+/// Returns the worst conclusion, treating a failure with `continue-on-error` as a success. The
+/// result is skipped only if all legs were skipped.
 fn summary(legs: impl Iterator<Item = (Conclusion, bool)>) -> Conclusion {
     let conclusions: BTreeSet<Conclusion> = legs
         .map(|(conclusion, continue_on_error)| match conclusion {
@@ -277,7 +287,7 @@ fn summary(legs: impl Iterator<Item = (Conclusion, bool)>) -> Conclusion {
     worst_first.into_iter().find(|one| conclusions.contains(one)).unwrap_or(Conclusion::Skipped)
 }
 
-/// What a job's `if` sees: all that it needs, directly or not.
+/// Implements the status functions for a job's `if`, based on its direct and transitive `needs`.
 #[derive(Debug)]
 pub(super) struct Ancestors<'r, 'a> {
     results: &'r Results<'a>,
@@ -291,12 +301,12 @@ impl<'r, 'a> Ancestors<'r, 'a> {
         Self { results, job, cancelled, as_whole: false }
     }
 
-    /// The same, had all gone well that was left out.
+    /// Returns a view in which every excluded job counts as successful.
     pub(super) const fn as_whole(&self) -> Self {
         Self { as_whole: true, ..*self }
     }
 
-    /// Why `success()` is false, for people.
+    /// Explains to the user why `success()` is false.
     pub(super) fn why_no_success(&self) -> String {
         let worst = |job: &Job| {
             let ended = job.needs.iter().filter_map(|need| {
@@ -328,7 +338,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
         }
     }
 
-    /// The results of those of these jobs that are before this one.
+    /// The conclusions of those `named` jobs that this job needs, directly or transitively.
     fn of(&self, named: &[String]) -> Vec<Conclusion> {
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
         let mut open: Vec<&Need> = self.job.needs.iter().collect();

@@ -1,4 +1,4 @@
-//! Leaves it to a workflow's rollout to make a release live.
+//! Ensures that only a workflow's rollout job makes a release live.
 //!
 //! Other jobs, such as a migration or a cleanup, often name the rollout's environment and release.
 //! Their success must not make the release live, even if the rollout is skipped, so the planner
@@ -39,7 +39,7 @@ pub(super) fn defer_to_rollouts(
     if undecided.is_empty() {
         return;
     }
-    // Looking ahead has its own ledger, so that it cannot make the plan exceed a limit.
+    // The lookahead uses its own budget, so that it cannot make the plan exceed a limit.
     let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
     let mut rollouts = Rollouts::new();
     find(&planner, results, so_far, &mut rollouts);

@@ -1,4 +1,5 @@
-//! The planner's behaviour as stories: a pipeline, how jobs end, what is planned next.
+//! Scenario tests of the planner. Each test gives a workflow and a sequence of job results, and
+//! checks what is planned next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -186,7 +187,7 @@ jobs:
         continue_on_error: false,
         outputs: BTreeMap::from([("o".to_owned(), value.to_owned())]),
     };
-    // In the order in which they ended, which is not theirs.
+    // The legs are listed in completion order, which differs from their leg order.
     let legs = vec![leg(1, Conclusion::Cancelled, "one"), leg(0, Conclusion::Failure, "zero")];
     story.ended.insert("a".to_owned(), legs);
     let plan = story.plan();
@@ -310,8 +311,8 @@ jobs:
     assert_eq!(first_plan(pipeline), first_plan(pipeline));
 }
 
-/// Runs a story: each line is what happens, an arrow, and what is planned then.
-/// `JOB CONCLUSION [continue] [OUTPUT=VALUE]…` ends every leg of a job.
+/// Runs a scenario in which each line has the form `EVENTS -> EXPECTED PLAN`. The event
+/// `JOB CONCLUSION [continue] [OUTPUT=VALUE]…` finishes every leg of a job.
 fn check(pipeline: &str, story: &str) {
     let mut run = Story::new(pipeline);
     for line in story.lines().filter(|line| !line.trim().is_empty()) {
@@ -362,7 +363,7 @@ struct Story {
     ended: BTreeMap<String, Vec<EndedJob>>,
     created: BTreeSet<String>,
     cancelled: bool,
-    /// On a person's machine.
+    /// True to plan a local run instead of a run on a farm.
     is_alone: bool,
     memo: crate::Memo,
 }
@@ -372,7 +373,7 @@ impl Story {
         Self::calling(text, &[])
     }
 
-    /// With the texts of what is called, by their paths.
+    /// Creates a scenario with reusable workflows, given as `(path, text)` pairs.
     fn calling(text: &str, called: &[(&str, &str)]) -> Self {
         let called = called.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned()));
         let parsed = parse_with("ci.yml", text.as_bytes(), None, &called.collect());
@@ -447,7 +448,7 @@ impl Story {
         self.memo = memo;
         for job in &plan.jobs {
             self.created.insert(job.key.clone());
-            // As the core has it: what never runs has ended.
+            // As in the state machine, a job that never runs finishes immediately.
             let conclusion = match job.verdict {
                 Verdict::Run(_) | Verdict::Lock => continue,
                 Verdict::Skip(_) | Verdict::LeaveOut(_) => Conclusion::Skipped,

@@ -9,18 +9,18 @@ use super::progress::Progress;
 use super::results::{Ended, JobResult, Results, summarise};
 use crate::pipeline::Job;
 
-/// The progress of a run's workflow and of the workflows that it calls.
+/// Caches the planning progress of a run's workflow and of the workflows that it calls.
 ///
-/// A memo is only a cache. Replace it with an empty memo if a job that has ended changes, as in a
+/// Discarding the cache is always safe. It must be discarded if a finished job changes, as in a
 /// retry.
 #[derive(Debug, Default)]
 pub struct Memo {
-    /// By the prefix of each workflow's job keys. The results of calls depend on the halt state, so
-    /// the progress is valid only while that stays the same.
+    /// The progress of each workflow, keyed by the prefix of its job keys. An entry is valid only
+    /// while the halt state stays the same, because the results of calls depend on that state.
     workflows: BTreeMap<String, (Halt, Arc<Progress<Ended>>)>,
 }
 
-/// The results of the jobs of one workflow that have ended, without the results of its calls.
+/// The results of one workflow's finished jobs, excluding its calls.
 pub(super) fn results_so_far<'a>(planner: &Planner<'a>, so_far: SoFar<'_>) -> Results<'a> {
     let mut results = Results::new(planner.pipeline, start(planner));
     for (at, job) in planner.pipeline.jobs.iter().enumerate() {
@@ -32,13 +32,14 @@ pub(super) fn results_so_far<'a>(planner: &Planner<'a>, so_far: SoFar<'_>) -> Re
 }
 
 impl Planner<'_> {
-    /// Whether the job is in the part of the workflow that the user asked to run.
+    /// Whether the job is among the jobs that the user selected to run.
     pub(super) fn is_chosen(&self, job: &Job) -> bool {
         self.chosen.as_ref().is_none_or(|chosen| chosen.contains(job.key.as_str()))
     }
 }
 
-/// One plan's way through a workflow. It starts at the frontier and follows each need once.
+/// One plan's traversal of a workflow. The traversal starts at the frontier and follows each
+/// `needs` edge once.
 pub(super) struct Walk<'a> {
     pub(super) results: Results<'a>,
     /// The unvisited jobs whose needs have all ended.
@@ -89,7 +90,7 @@ impl<'a> Walk<'a> {
         uncreated
     }
 
-    /// Records a job's result. `is_final`: no later plan can arrive at a different result.
+    /// Records a job's result. `is_final` is true if no later plan can produce a different result.
     pub(super) fn end(&mut self, at: usize, result: JobResult, is_final: bool) {
         let is_settled = is_final && self.results.progress.unsettled_needs[at] == 0;
         self.results.end(at, result, is_settled);

@@ -1,4 +1,5 @@
-//! What GitHub accepts and refuses, as we understand it: `workflows.txt`.
+//! Checks the parser against `workflows.txt`, a table of workflow snippets that GitHub is believed
+//! to accept or reject.
 
 use steading_pipeline::parse;
 
@@ -24,7 +25,8 @@ fn every_case_is_accepted_or_refused_as_it_says() {
 
 fn check(line: &str) -> Result<(), String> {
     let (place, rest) = line.split_once('|').expect("a case says where it stands");
-    // An expression may have the sign in it, what is said never has.
+    // Split at the last `|`, because an expression may contain one but the expected result never
+    // does.
     let (text, wanted) = rest.rsplit_once('|').expect("a case says what is wanted");
     let (text, wanted) = (text.trim(), wanted.trim());
     let file = match place.trim() {

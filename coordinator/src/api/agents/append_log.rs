@@ -1,4 +1,4 @@
-//! `AppendLog`: log bytes of running attempts, many leases on one stream.
+//! The `AppendLog` RPC. An agent uploads the logs of all its running attempts on one stream.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use crate::blocking::blocking;
 use crate::leadership::Term;
 use crate::logs::{LogError, Logs};
 
-/// Appends written in one go, and acknowledgements that wait for a slow agent.
+/// Maximum number of appends per disk batch, and of acknowledgements buffered for a slow agent.
 const BATCH_MAX: usize = 64;
 
 impl AgentsService {
-    /// Writes what comes, in order, and acknowledges.
+    /// Writes the incoming appends in order and acknowledges each.
     pub(super) fn append(
         &self,
         caller: Caller,
@@ -30,7 +30,7 @@ impl AgentsService {
     ) -> Answers<v1::LogAck> {
         let Self { replica, logs, tasks, stop, .. } = self.clone();
         let (sender, receiver) = mpsc::channel(BATCH_MAX);
-        // From the connection to the disk: what comes while the disk is busy is one batch.
+        // Appends that arrive while the disk is busy accumulate here and form the next batch.
         let (queue, mut queued) = mpsc::channel(BATCH_MAX);
         tasks.spawn({
             let refused = sender.clone();
@@ -40,7 +40,7 @@ impl AgentsService {
                     () = queue.closed() => (),
                     () = stop.cancelled() => (),
                     refusal = term.over() => {
-                        // Full: the agent sees the stream end.
+                        // If the channel is full, the agent just sees the stream end.
                         let _ = refused.try_send(Err(refusal));
                     }
                 }
@@ -70,7 +70,8 @@ impl AgentsService {
 }
 
 async fn receive(mut inbound: Streaming<v1::LogAppend>, queue: &mpsc::Sender<v1::LogAppend>) {
-    // A broken stream is the agent's to open again; what came before it is written.
+    // If the stream breaks, the agent reopens it. Appends that were already received are still
+    // written.
     while let Some(Ok(append)) = inbound.next().await {
         if queue.send(append).await.is_err() {
             return;
@@ -78,7 +79,7 @@ async fn receive(mut inbound: Streaming<v1::LogAppend>, queue: &mpsc::Sender<v1:
     }
 }
 
-/// Fenced: only the attempt that holds its lease appends. Blocks.
+/// Writes one append, if the attempt still holds its lease. Blocks on disk I/O.
 fn write(
     state: &State,
     caller: &Caller,
@@ -89,7 +90,7 @@ fn write(
     let mut ack =
         v1::LogAck { lease: append.lease, stream: append.stream, durable: 0, refused: false };
     convert::check_len("`data`", append.data.len(), LOG_CHUNK_BYTES_MAX)?;
-    // Another agent's is refused like one that is over.
+    // Another agent's lease is refused in the same way as an expired lease.
     let Some(job) = caller.holds(state, lease).ok().and_then(|()| state.leased_job(lease)) else {
         ack.refused = true;
         return Ok(ack);

@@ -1,4 +1,4 @@
-//! What agents say and ask of artifacts.
+//! The RPCs with which agents record and list a run's artifacts.
 
 use steading_base::blocking;
 use steading_core::Proposal;
@@ -21,14 +21,15 @@ impl AgentsService {
         let (caller, request) = (auth::caller(&request)?, request.into_inner());
         let v1::Artifact { name, root_digest, files, bytes } =
             request.artifact.ok_or_else(|| Status::invalid_argument("`artifact` is missing"))?;
-        // Whoever fetches artifacts puts each into a folder of its name.
+        // Downloads use the artifact's name as a directory name.
         if matches!(&*name, "" | "." | "..") || name.contains('/') {
             return Err(Status::invalid_argument(format!("invalid artifact name `{name}`")));
         }
         let root = convert::parse("root_digest", &root_digest)?;
         let (documents, function) = (self.documents_of(lease)?, DigestFunction::Blake3);
         let lacked = || documents.front().publish(function, vec![root]);
-        // As with results, for an agent of an earlier version on this machine.
+        // Older agents upload to the undivided cache namespace. Copy the tree from there, as for
+        // job results.
         if may_bring_along(&self.replica.view(), &caller) && !lacked().await?.is_empty() {
             let copied = documents.front().copy_tree_from(Space::UNDIVIDED, function, root).await;
             copied.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -41,7 +42,8 @@ impl AgentsService {
             )));
         }
         if documents.front().origin().is_none() {
-            // Until it is recorded nothing keeps its files from an eviction.
+            // Without an object store, nothing protects the artifact's files from eviction until
+            // the artifact is recorded. Check that they are all still present.
             let front = documents.front().clone();
             let all =
                 async { anyhow::Ok(blocking(move || front.tree_blobs(function, &root)).await??) };
@@ -70,7 +72,7 @@ impl AgentsService {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let lease = convert::lease(request.into_inner().lease)?;
-        // What an upload was acknowledged for is seen.
+        // The barrier ensures that the list includes every acknowledged upload.
         let state = self.replica.view_after_barrier().await?;
         caller.holds(&state, lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;

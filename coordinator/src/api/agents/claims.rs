@@ -1,4 +1,5 @@
-//! What agents say of claims on actions.
+//! The RPCs with which agents claim a step cache key and resolve the claim. While one job holds the
+//! claim, other jobs wait for its result instead of running the same step.
 
 use steading_core::{Effect, Lease, Proposal, Rejection, Resolution};
 use steading_model::{ProjectName, Trust};
@@ -32,7 +33,7 @@ impl AgentsService {
         let action = convert::parse("action_digest", &request.action_digest)?;
         let scope = self.scope(lease, &request.scope)?;
         if self.is_in_quarantine(lease) {
-            // Others would wait for what is not kept.
+            // A quarantined agent's results are not cached, so other jobs would wait in vain.
             return Err(Status::permission_denied("a quarantined agent cannot claim actions"));
         }
         let decision = self.claim(term, (lease, scope, action)).await?;
@@ -66,15 +67,16 @@ impl AgentsService {
             None => return Err(Status::invalid_argument("`resolution` is missing")),
         };
         let (scope, is_doubted) = match self.scope(lease, &request.scope) {
-            // Its failures are believed no more than its results.
+            // A quarantined agent's failure reports are as untrusted as its results.
             Ok(scope) => (scope, self.is_in_quarantine(lease)),
-            // The project may have ceased to share: what it holds there it gives up, or main would wait.
+            // The project may have stopped sharing its trusted scope since the claim was granted.
+            // Abandon the claim, or trusted runs would keep waiting for it.
             Err(refusal) => (self.shared_scope(lease, &request.scope).ok_or(refusal)?, true),
         };
         let resolution = if is_doubted { Resolution::Abandoned } else { resolution };
         let proposal = Proposal::ResolveClaim { scope, action, lease, resolution };
         match self.replica.propose(proposal).await {
-            // Resolved before, by the first try of this report.
+            // `ClaimNotHeld` means that an earlier try of this request already resolved the claim.
             Ok(_) | Err(ProposeError::Rejected(Rejection::ClaimNotHeld)) => {
                 Ok(Response::new(v1::ResolveClaimResponse {}))
             }
@@ -82,7 +84,8 @@ impl AgentsService {
         }
     }
 
-    /// Where the lease claims. Its run says what it may ask for.
+    /// Returns the cache scope `wanted`, if the trust level of the lease's run permits claims in
+    /// it.
     fn scope(&self, lease: Lease, wanted: &str) -> Result<ProjectName, Status> {
         let state = self.replica.view();
         let run = state.leased_job(lease).and_then(|job| state.run(job.run));
@@ -96,7 +99,8 @@ impl AgentsService {
         })
     }
 
-    /// The trusted scope, if that is wanted by the lease of an own run.
+    /// Returns the project's trusted scope, if `wanted` names that scope and the lease belongs to a
+    /// regular (`Trust::Own`) run.
     fn shared_scope(&self, lease: Lease, wanted: &str) -> Option<ProjectName> {
         let state = self.replica.view();
         let tenancy = state.run(state.leased_job(lease)?.run)?.definition.tenancy.as_ref()?;
@@ -111,9 +115,10 @@ impl AgentsService {
     }
 
     async fn claim(&self, term: Term, wait: Wait) -> Result<Decision, Status> {
-        // Declared first, so that it is dropped last.
+        // Declared first so that the guard is dropped after the receiver.
         let _forget = ForgetOnDrop { claims: &self.claims, wait: &wait };
-        // Before the proposal: the decision may be made before its answer is read.
+        // Register before proposing, because the decision may be applied before the proposal
+        // returns.
         let decided = self.claims.wait(wait.clone());
         let (lease, scope, action) = wait.clone();
         let proposed = self.replica.propose(Proposal::ClaimAction { scope, action, lease }).await;
@@ -123,14 +128,14 @@ impl AgentsService {
         }
         tokio::select! {
             decision = decided => Ok(decision.unwrap_or(Decision::AskAgain)),
-            // The decision is made elsewhere from now on.
+            // The next leader will decide the claim.
             refusal = term.over() => Err(refusal),
             () = self.stop.cancelled() => Err(stops()),
         }
     }
 }
 
-/// Forgets a wait whose caller went away. The receiver must be dropped before.
+/// Unregisters a waiter when its request ends or is cancelled. The receiver must be dropped first.
 struct ForgetOnDrop<'a> {
     claims: &'a Claims,
     wait: &'a Wait,

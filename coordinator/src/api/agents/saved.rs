@@ -1,4 +1,5 @@
-//! What agents ask of the caches of actions, and of each other's stores.
+//! The RPCs with which agents find and save `actions/cache` entries, and discover peers that can
+//! serve a tree.
 
 use std::sync::Arc;
 
@@ -47,7 +48,8 @@ impl AgentsService {
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let found = state.run(job.run).zip(job.agent.and_then(|agent| state.agent(agent)));
         let (run, agent) = found.ok_or_else(lease_stale)?;
-        // A store holds more of a project than the farm does: what its steps were given.
+        // An agent's store holds more of a project's data than the farm's cache does, including the
+        // inputs of its steps. Untrusted runs therefore get no peers.
         if run.definition.trust() == Trust::Foreign || run.definition.tenancy.is_none() {
             return Ok(Vec::new());
         }
@@ -61,7 +63,8 @@ impl AgentsService {
         )
     }
 
-    /// Whose caches the job of the lease sees. Its run says so, not the request.
+    /// Determines which cache entries the leased job may access. The scope comes from the job's
+    /// run, never from the request.
     async fn cache_scope(&self, (state, lease): (Arc<State>, Lease)) -> Result<Scope, Status> {
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let run = state

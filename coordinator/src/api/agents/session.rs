@@ -1,4 +1,8 @@
-//! One agent's session: the full sets first, then offers down and renewals up.
+//! The `Session` RPC: the bidirectional stream between an agent and the leader.
+//!
+//! The leader first sends the agent's complete set of leases, so that a reconnecting agent needs no
+//! earlier messages. After that, the leader sends offers and cancellations, and the agent sends
+//! lease renewals and progress.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -24,17 +28,17 @@ use crate::offers::Offered;
 use crate::replica::ProposeError;
 use crate::sessions::{Notice, Session};
 
-/// Messages that wait for a slow agent.
+/// Maximum number of messages buffered for a slow agent.
 const SENT_MAX: usize = 256;
-/// How long a connection may stay silent before it says who it is.
+/// Time limit for the agent's `Hello` on a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an offer that is being made keeps all else of its session waiting.
+/// How long the session blocks on preparing an offer before it moves the work to the background.
 const IN_TURN_MAX: Duration = Duration::from_millis(100);
-/// Renewals and accepts that wait for one wave. An agent sends one every three seconds,
-/// and one per offer.
+/// Maximum number of renewals and accepts waiting for the next read barrier. An agent sends one
+/// renewal every three seconds and one accept per offer.
 const WAITING_MAX: usize = 4_096;
 
-/// Why a session ends: the connection, or what to tell the agent.
+/// Why a session ended: the connection was lost, or an error must be sent to the agent.
 enum End {
     Gone,
     Told(Status),
@@ -46,7 +50,7 @@ impl From<Status> for End {
     }
 }
 
-/// A `Renew` or an `Accept`, waiting for its wave.
+/// A `Renew` or `Accept` message that is waiting for a read barrier.
 struct Asked {
     sequence: u64,
     leases: Vec<Lease>,
@@ -59,7 +63,7 @@ type Barrier = Pin<Box<dyn Future<Output = Result<(), ProposeError>> + Send>>;
 type Sender = stream::Sender<v1::CoordinatorMessage>;
 
 impl AgentsService {
-    /// Runs the session beside the call; its messages are the answer.
+    /// Spawns a task that runs the session, and returns its outgoing messages.
     pub(super) fn converse(
         &self,
         caller: Caller,
@@ -91,7 +95,8 @@ async fn run(
         Ok(Some(Err(_)) | None) => return End::Gone,
         Err(_) => return End::Told(Status::deadline_exceeded("timed out waiting for `Hello`")),
     };
-    // Whoever says nothing of its name must still be the agent of that id.
+    // If `Hello` has no name, use the certificate's name, so that the agent ID is still checked
+    // against the caller.
     match caller.agent() {
         Some(name) if hello.name.is_empty() => hello.name = name.to_owned(),
         Some(_) | None => {
@@ -102,14 +107,15 @@ async fn run(
     }
     let agent = AgentId::from_counter(hello.agent_id);
     let incarnation = Incarnation::from_counter(hello.incarnation);
-    // Of an earlier start, or another agent: it must not push aside the session of the
-    // present one. What this replica does not know yet is looked at behind the barrier.
+    // An earlier incarnation or a different agent must not displace the current session. This view
+    // may be stale, so `welcome` checks again after a read barrier.
     if let Some(known) = service.replica.view().agent(agent)
         && (known.incarnation > incarnation || !is_named(known, &hello.name))
     {
         return End::Told(not_current(known, &hello.name));
     }
-    // Before the state is read: what is granted from now on comes as a notice.
+    // Open the session before reading the state, so that every lease granted later arrives as a
+    // notice.
     let session = service.sessions.open(agent, incarnation);
     let known = hello.running.iter().map(convert::lease_of).collect();
     let (waiting, making) = (Vec::new(), FuturesUnordered::new());
@@ -128,17 +134,19 @@ struct Connected<'a> {
     sender: &'a Sender,
     session: Session,
     agent: AgentId,
-    /// Asked since the last barrier began.
+    /// Renewals received since the last read barrier started.
     waiting: Vec<Asked>,
-    /// Leases that the agent has, or was offered on this connection: offered once.
+    /// Leases that the agent already holds or was offered on this connection. Prevents duplicate
+    /// offers.
     known: BTreeSet<Lease>,
-    /// Offers that wait long for the store or the origin, at most one for each lease. Nothing
-    /// else waits for them: renewals least of all.
+    /// Offers whose preparation is delayed by the disk or the object store, at most one per lease.
+    /// They run in the background so that they cannot delay renewals.
     making: FuturesUnordered<Making>,
 }
 
 impl Connected<'_> {
-    /// The full sets: what the agent should hold, and offers of what it does not.
+    /// Sends the agent its complete set of leases, then offers the leases that the agent is not
+    /// running yet.
     async fn welcome(&mut self, incarnation: Incarnation, name: &str) -> Result<(), End> {
         self.service.replica.read_barrier().await.map_err(Status::from)?;
         let state = self.service.replica.view();
@@ -148,8 +156,8 @@ impl Connected<'_> {
                 if agent.removed && idle {
                     return Err(End::Told(was_removed()));
                 }
-                // It was away for so long that it was given up. It gets no work before it
-                // registers, and has nothing to lose.
+                // The agent was retired after a long absence. It gets no jobs until it registers
+                // again, and it has no leases to lose by doing so.
                 if agent.retired && !agent.removed && idle {
                     return Err(End::Told(unknown_agent()));
                 }
@@ -180,7 +188,7 @@ impl Connected<'_> {
     }
 
     async fn converse(&mut self, mut inbound: Streaming<v1::AgentMessage>) -> End {
-        // One quorum round for everything that was asked before it began.
+        // One quorum round confirms all renewals that were received before the round started.
         let mut wave: Option<(Barrier, Vec<Asked>)> = None;
         loop {
             if wave.is_none() && !self.waiting.is_empty() {
@@ -195,7 +203,7 @@ impl Connected<'_> {
                 }
                 passed = passed(&mut wave) => match passed {
                     (Ok(()), asked) => self.renew(asked).await,
-                    // A leader that cannot confirm that it leads acknowledges nothing.
+                    // A leader that cannot confirm its leadership must not renew leases.
                     (Err(error), _) => Err(End::Told(error.into())),
                 },
                 Some(notice) = self.session.outbox.recv() => self.pass_on(notice).await,
@@ -228,7 +236,7 @@ impl Connected<'_> {
                 let lease = convert::lease(decline.lease)?;
                 tracing::info!(agent = %self.agent, work = %lease.work, reason = decline.reason, "offer declined");
                 self.session.declined(&decline.reason);
-                // Only what it was offered may it decline.
+                // An agent can decline only its own leases.
                 if is_held_by(&self.service.replica.view(), lease, self.agent) {
                     give_back(self.service, lease).await;
                 }
@@ -256,7 +264,7 @@ impl Connected<'_> {
             Some(FromAgent::Hello(_)) => Err(End::Told(Status::invalid_argument(
                 "received a second `Hello` in the same session",
             ))),
-            // Of a later version: what it says is not for this one.
+            // Ignore message types from newer agents.
             None => Ok(()),
         }
     }
@@ -269,18 +277,20 @@ impl Connected<'_> {
         Ok(())
     }
 
-    /// Acknowledges what is still held. The deadline is set first: an agent never counts
-    /// on a lease for longer than this coordinator does.
+    /// Renews and acknowledges the leases that the agent still holds. The deadline is extended
+    /// before the acknowledgement is sent, so a lease never lasts longer on the agent than on the
+    /// coordinator.
     async fn renew(&mut self, asked: Vec<Asked>) -> Result<(), End> {
         let state = self.service.replica.view();
-        // What a removed agent holds ends when it gives it back, or soon by itself.
+        // A removed agent's leases are not renewed. They end when the agent releases them, or
+        // expire soon.
         let removed = state.agent(self.agent).is_some_and(|agent| agent.removed);
         let mut answers = Vec::with_capacity(asked.len());
         for Asked { sequence, leases } in asked {
             let (held, refused): (Vec<Lease>, Vec<Lease>) =
                 leases.into_iter().partition(|lease| is_held_by(&state, *lease, self.agent));
-            // One that was chosen for expiry meanwhile is left out, and one whose expiry was
-            // applied since the state was read.
+            // Omit leases that have been selected for expiry, and leases that expired after `state`
+            // was read.
             let held = if removed { Vec::new() } else { held };
             let mut renewed = self.service.leases.renew(&held);
             let now = self.service.replica.view();
@@ -310,7 +320,7 @@ impl Connected<'_> {
             Notice::Empty => {
                 let state = self.service.replica.view();
                 let agent = state.agent(self.agent);
-                // It holds nothing that it would have to give back first.
+                // The removed agent has no leases to release first, so end the session now.
                 if agent.is_some_and(|agent| agent.removed)
                     && state.leases_of(self.agent).next().is_none()
                 {
@@ -322,14 +332,15 @@ impl Connected<'_> {
         }
     }
 
-    /// Unless the agent knows of it.
+    /// Offers the lease, unless the agent already holds it or was offered it.
     async fn offer(&mut self, lease: Lease) -> Result<(), End> {
         if !self.known.insert(lease) {
             return Ok(());
         }
         let offers = self.service.offers.clone();
         let mut making: Making = Box::pin(async move { (lease, offers.offer(lease).await) });
-        // Jobs begin in the order of their offers, so the next one waits: unless the store is slow anyway.
+        // Jobs start in the order of their offers, so wait briefly for this offer before preparing
+        // the next. Do not wait if earlier offers show that the store is slow.
         let made = match self.making.is_empty() {
             true => tokio::time::timeout(IN_TURN_MAX, &mut making).await.ok(),
             false => (&mut making).now_or_never(),
@@ -355,7 +366,7 @@ impl Connected<'_> {
                 return Ok(());
             }
         }
-        // What was said of it before, the agent did not know what to do with.
+        // The agent ignored any cancellation that arrived before the offer, so send it again.
         if state.is_cancelling(lease) {
             return self.pass_on_cancel(lease).await;
         }
@@ -379,18 +390,19 @@ fn was_removed() -> Status {
     Status::permission_denied("the agent was removed")
 }
 
-/// Puts the job back into the queue.
+/// Releases the lease, which returns the job to the queue.
 async fn give_back(service: &AgentsService, lease: Lease) {
-    // Nothing was started, so that the class counts for nothing.
+    // The failure class is irrelevant, because the job never started.
     let (class, started) = (FailureClass::Preempted, false);
     match service.replica.propose(Proposal::ReleaseLease { lease, class, started }).await {
         Ok(_) => service.leases.ended(lease),
-        // It expires by itself.
+        // The lease will expire instead.
         Err(error) => tracing::debug!(%error, "cannot release a lease"),
     }
 }
 
-/// The end of the wave under way; never, where there is none.
+/// Waits for the read barrier in progress and returns the renewals that it covers. Never completes
+/// if there is no barrier.
 async fn passed(
     wave: &mut Option<(Barrier, Vec<Asked>)>,
 ) -> (Result<(), ProposeError>, Vec<Asked>) {
@@ -402,14 +414,15 @@ async fn passed(
     (passed, asked.unwrap_or_default())
 }
 
-/// Whether it is the agent that the one who says hello takes itself for.
+/// Whether `name` from a `Hello` matches the registered agent. An empty name matches any agent.
 fn is_named(agent: &Agent, name: &str) -> bool {
     name.is_empty() || agent.definition.name == name
 }
 
-/// The incarnation is not the agent's current one. Where another process registered under
-/// the same name, this one is to end: registering again would take the name back, and
-/// end what runs there.
+/// The error for a `Hello` with an outdated incarnation.
+///
+/// If another process has registered under the same name, the caller must exit. Registering again
+/// would take the name back and end the other process's jobs.
 fn not_current(agent: &Agent, name: &str) -> Status {
     if agent.definition.name == name { displaced(name) } else { unknown_agent() }
 }

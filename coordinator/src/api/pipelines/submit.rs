@@ -1,4 +1,4 @@
-//! `Submit`: from a request to an admitted run.
+//! The `Submit` RPC: authorizes a submission, determines its trust level and admits the run.
 
 use steading_core::{LEVEL_TENTH, Tenancy};
 use steading_model::{Digest, Trust};
@@ -16,7 +16,8 @@ use crate::intake::submission::Received;
 use crate::intake::trust;
 
 impl PipelinesService {
-    /// Admits the run that the request asks for, or finds the one that it got before.
+    /// Admits the submitted run. A repeated request returns the run that was admitted the first
+    /// time.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -28,10 +29,10 @@ impl PipelinesService {
         let principal = permit.principal()?;
         let body = body_digest(documents, &received);
         if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
-            // The run is there already, with all its jobs.
             return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
         }
-        // On a person's own machine no other coordinator will lead.
+        // Skip the feature level check for `stead run`, where no older coordinator can become
+        // leader.
         if !received.submission.part.is_whole() && matches!(documents.site(), Site::Farm) {
             access::current_at(replica, LEVEL_TENTH, "does not support partial runs").await?;
         }
@@ -48,7 +49,8 @@ impl PipelinesService {
     }
 }
 
-/// None where the farm has no projects yet.
+/// Determines the run's project and trust level, with an optional notice for the submitter. The
+/// tenancy is `None` if the feature level does not support projects.
 fn tenancy(
     documents: &Documents,
     permit: &Permit,
@@ -58,7 +60,7 @@ fn tenancy(
         let is_foreign = received.trust_max == Trust::Foreign;
         return if is_foreign { Err(access::upgrade_first()) } else { Ok((None, None)) };
     };
-    // A person's own machine has one agent and one cache, and they are that person's.
+    // `stead run` is always trusted, because its only agent and cache belong to the user.
     if matches!(documents.site(), Site::Alone(_)) {
         return Ok((Some(Tenancy::new(project.id, Trust::Trusted, false, "")), None));
     }
@@ -66,8 +68,8 @@ fn tenancy(
     Ok((Some(tenancy), told))
 }
 
-/// Names what was asked for: with the secrets' values, but not with their ciphertext,
-/// which differs each time.
+/// Computes the digest that identifies a request's content. It covers the plaintext of secrets,
+/// because their ciphertext differs each time.
 fn body_digest(documents: &Documents, received: &Received) -> Digest {
     let submission = received.submission.to_bytes();
     let mut parts: Vec<&[u8]> = vec![&submission];

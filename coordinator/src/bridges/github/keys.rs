@@ -1,4 +1,5 @@
-//! From a personal token, or an App's private key, to the tokens that GitHub's two APIs take.
+//! Exchanges a personal access token or a GitHub App's private key for the tokens that the REST API
+//! and the Actions service require.
 
 use std::time::Duration;
 
@@ -18,21 +19,21 @@ use tokio::time::Instant;
 
 use crate::oidc::sign_claims;
 
-/// How long an installation's token is used: it lasts an hour.
+/// How long an installation token is reused. GitHub expires it after an hour.
 const INSTALLATION_TOKEN: Duration = Duration::from_secs(50 * 60);
 
-/// So long before its end the service's token is replaced, seconds.
+/// How long before its expiry the Actions service token is renewed, in seconds.
 const RENEW_BEFORE_S: u64 = 60;
 
-/// A token for registrations may be refused at first: how often it is shown, and the time between.
+/// Maximum number of tries with a new registration token, which GitHub may reject at first.
 const SHOWN_MAX: u32 = 4;
 const SHOW_AGAIN: Duration = Duration::from_millis(250);
 
 pub(in crate::bridges) struct Keys {
-    /// Of the REST API.
+    /// Base URL of the REST API.
     api: String,
     url: String,
-    /// `orgs/O`, `repos/O/R` or `enterprises/E`.
+    /// The API path prefix: `orgs/OWNER`, `repos/OWNER/REPO` or `enterprises/NAME`.
     scope: String,
     key: Key,
     installation: Mutex<Option<(String, Instant)>>,
@@ -44,7 +45,7 @@ enum Key {
     App { id: String, pair: KeyPair },
 }
 
-/// Where the service for runners is, and an admin's token for it.
+/// The URL of the Actions service and an admin token for it.
 #[derive(Clone, Deserialize)]
 pub(in crate::bridges) struct Service {
     pub(in crate::bridges) url: String,
@@ -62,11 +63,11 @@ impl std::fmt::Debug for Keys {
     }
 }
 
-/// Whether a text can be a token, or with `app` an App's key.
+/// Checks that `key` is a well-formed token or, if `app` is set, a GitHub App's private key.
 ///
 /// # Errors
 ///
-/// Why not, without any of it.
+/// The key is malformed. The message never contains any part of the key.
 pub(crate) fn check_key(app: &str, key: &str) -> anyhow::Result<()> {
     Key::new(app, key.to_owned()).map(drop)
 }
@@ -82,7 +83,7 @@ impl Key {
             return Ok(Self::Token(key));
         }
         let pair = match PrivateKeyDer::from_pem_slice(key.as_bytes()) {
-            // As GitHub hands it out.
+            // GitHub generates keys in PKCS#1 format.
             Ok(PrivateKeyDer::Pkcs1(key)) => KeyPair::from_der(key.secret_pkcs1_der()),
             Ok(PrivateKeyDer::Pkcs8(key)) => KeyPair::from_pkcs8(key.secret_pkcs8_der()),
             Ok(_) | Err(_) => bail!(
@@ -104,7 +105,7 @@ impl Keys {
         Ok(Self { api, url, scope, key, installation: Mutex::default(), service: Mutex::default() })
     }
 
-    /// Whether runners of this scope can get jobs of the repository.
+    /// Whether runners in this scope can receive jobs from `repository`.
     pub(in crate::bridges) fn covers(&self, repository: &str) -> bool {
         let owner = repository.split('/').next().unwrap_or_default();
         match self.scope.split_once('/') {
@@ -114,7 +115,7 @@ impl Keys {
         }
     }
 
-    /// A call to the REST API.
+    /// Calls the REST API.
     pub(super) async fn rest<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -152,7 +153,7 @@ impl Keys {
         }
     }
 
-    /// The service has refused this token.
+    /// Discards the cached Actions service token, after the service has rejected it.
     pub(super) async fn forget(&self, token: &str) {
         self.service.lock().await.take_if(|known| known.token == token);
     }
@@ -170,7 +171,8 @@ impl Keys {
         if let Some((token, _)) = known.as_ref().filter(|(_, until)| Instant::now() < *until) {
             return Ok(token.clone());
         }
-        // GitHub allows ten minutes, by its own clock.
+        // GitHub allows a lifetime of ten minutes by its own clock, so leave a margin for clock
+        // skew.
         let now = since_epoch().as_secs();
         let claims = json!({"iss": id, "iat": now.saturating_sub(60), "exp": now + 8 * 60});
         let signed = sign_claims(pair, "", &claims);
@@ -196,7 +198,7 @@ impl Keys {
     }
 }
 
-/// Where the REST API is, and the scope in its paths.
+/// Derives the REST API's base URL and the scope's path prefix from the bridge's URL.
 fn places(url: &Url) -> anyhow::Result<(String, String)> {
     let host = url.host_str().unwrap_or_default().trim_start_matches("www.");
     let api = match host == "github.com" || host.ends_with(".ghe.com") {
@@ -216,7 +218,7 @@ fn places(url: &Url) -> anyhow::Result<(String, String)> {
     Ok((api, scope))
 }
 
-/// When a JSON Web Token says that it is over, seconds since the Unix epoch.
+/// Reads a JSON Web Token's expiry time, in seconds since the Unix epoch.
 fn end_s(token: &str) -> Option<u64> {
     let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     serde_json::from_slice::<Value>(&claims).ok()?["exp"].as_u64()

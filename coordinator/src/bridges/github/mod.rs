@@ -1,5 +1,7 @@
-//! GitHub's runner scale sets, one for each label. The calls are those of its own client, `actions/scaleset`
-//! 0.4, with the version 6.0-preview.
+//! Client for GitHub's runner scale sets. A bridge has one scale set per label.
+//!
+//! The requests match those of GitHub's own client, `actions/scaleset` 0.4, with API version
+//! 6.0-preview.
 
 mod keys;
 mod runs;
@@ -24,10 +26,10 @@ pub(super) const SETS: &str = "_apis/runtime/runnerscalesets";
 const RUNNERS: &str = "_apis/distributedtask/pools/0/agents";
 const VERSION: &str = "api-version=6.0-preview";
 
-/// The runner group that every organisation has.
+/// ID of the default runner group, which every organization has.
 const GROUP_DEFAULT: u64 = 1;
 
-/// Runs of workflows that are remembered, so that GitHub is asked once for all their jobs.
+/// Maximum number of cached workflow runs. The cache lets one request serve all jobs of a run.
 const RUNS_KNOWN_MAX: usize = 1_000;
 
 #[derive(Debug)]
@@ -36,14 +38,14 @@ pub(super) struct GitHub {
     pub(super) keys: Keys,
     group_name: String,
     group: OnceCell<u64>,
-    /// By label.
+    /// Scale set IDs by label.
     sets: Mutex<BTreeMap<String, u64>>,
-    /// By label: what its session said last.
+    /// The latest statistics received on each label's session.
     heard: parking_lot::Mutex<BTreeMap<String, Statistics>>,
     pub(super) runs: Cache<(String, u64), runs::WorkflowRun>,
 }
 
-/// By which the next leader takes it up, or ends it.
+/// Identifies a scale set session, so that the next leader can resume or close it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct SessionName {
     pub(super) set: u64,
@@ -64,7 +66,7 @@ struct Named {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Statistics {
-    /// Those that run with them.
+    /// Includes the running jobs.
     #[serde(default)]
     total_assigned_jobs: u32,
     #[serde(default)]
@@ -94,7 +96,7 @@ impl GitHub {
         self.group().await.map(drop)
     }
 
-    /// How many jobs of the label were given to us, and have no runner.
+    /// Counts the jobs that are assigned to the label's scale set but have no runner yet.
     pub(super) async fn waiting(&self, label: &str) -> Result<u32, ForgeError> {
         #[derive(Deserialize)]
         struct Set {
@@ -106,7 +108,8 @@ impl GitHub {
                 "GitHub's scale set response, which has no statistics,".to_owned(),
             )
         };
-        // GitHub's own listener goes by its session's alone, so nobody promises these.
+        // Fall back to the session's statistics. GitHub's own listener uses only those, so the
+        // scale set response is not guaranteed to have any.
         let it = statistics.or_else(|| self.heard.lock().get(label).copied()).ok_or_else(lacks)?;
         Ok(it.total_assigned_jobs.saturating_sub(it.total_running_jobs))
     }
@@ -115,7 +118,8 @@ impl GitHub {
         self.heard.lock().extend(statistics.map(|it| (label.to_owned(), it)));
     }
 
-    /// The configuration of a runner for one job. None: one of this name has a job.
+    /// Creates the just-in-time configuration for an ephemeral runner. Returns `None` if a runner
+    /// with this name already has a job.
     pub(super) async fn register(
         &self,
         label: &str,
@@ -149,18 +153,18 @@ impl GitHub {
         }
     }
 
-    /// The id of a runner; GitHub forgets one when its job has ended.
+    /// Looks up a runner's ID by name. GitHub deletes a runner when its job ends.
     pub(super) async fn runner(&self, name: &str) -> Result<Option<u64>, ForgeError> {
         self.find(RUNNERS, &[("agentName", name)], name).await
     }
 
-    /// Ends a session, and with `for_good` its scale set.
+    /// Closes a session. With `delete_set`, also deletes its scale set.
     pub(super) async fn close(&self, name: &SessionName, for_good: bool) -> Result<(), ForgeError> {
         let set = format!("{SETS}/{}", name.set);
         let session = format!("{set}/sessions/{}", name.id);
         for path in [Some(session), for_good.then_some(set)].into_iter().flatten() {
             match self.call::<Value>(Method::DELETE, &path, &[], None).await {
-                // It is gone already.
+                // Statuses 400 and 404 mean that the session or scale set is already gone.
                 Err(error) if !matches!(error.status(), Some(400 | 404)) => return Err(error),
                 Ok(_) | Err(_) => (),
             }
@@ -171,7 +175,8 @@ impl GitHub {
         Ok(())
     }
 
-    /// A call below the label's scale set, which is made anew if GitHub has lost it.
+    /// Calls an endpoint under the label's scale set, and recreates the scale set if it no longer
+    /// exists.
     async fn of_set<T: DeserializeOwned>(
         &self,
         label: &str,
@@ -194,7 +199,7 @@ impl GitHub {
         self.sets.lock().await.retain(|_, known| *known != set);
     }
 
-    /// Found by its name, or made.
+    /// Returns the ID of the label's scale set, creating the scale set if necessary.
     pub(super) async fn set(&self, label: &str) -> Result<u64, ForgeError> {
         let mut sets = self.sets.lock().await;
         if let Some(set) = sets.get(label) {
@@ -207,7 +212,8 @@ impl GitHub {
             None => {
                 let body = json!({
                     "name": label, "runnerGroupId": group, "labels": [{"name": label, "type": "System"}],
-                    // Each job has a copy of its own, which would fetch the update again.
+                    // Every job gets a fresh copy of the runner, so each job would download the
+                    // update again.
                     "RunnerSetting": {"disableUpdate": true},
                 });
                 self.call::<Named>(Method::POST, SETS, &[], Some(&body)).await?.id
@@ -246,7 +252,7 @@ impl GitHub {
         Ok(all.find(|it| it.name.eq_ignore_ascii_case(name)).map(|it| it.id))
     }
 
-    /// A call to the service for runners, once more with a new token where the one that it had is over.
+    /// Calls the Actions service. Retries once with a new token if the current token is rejected.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,

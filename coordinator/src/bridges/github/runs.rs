@@ -1,4 +1,5 @@
-//! What GitHub says of the runs of workflows: whose they are, and whether one may run again.
+//! Looks up GitHub workflow runs to determine their origin, and re-runs jobs that lost their
+//! machines.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -7,7 +8,7 @@ use steading_proto::forge::{ForgeError, Method};
 
 use super::GitHub;
 
-/// Pages of a run's jobs that are read: of a larger one nothing is run again.
+/// Maximum number of pages read from a run's job list. A run with more jobs is never re-run.
 const PAGES_MAX: u32 = 20;
 const PAGE_JOBS: usize = 100;
 
@@ -16,7 +17,7 @@ pub(in crate::bridges) struct WorkflowRun {
     pub(in crate::bridges) name: Option<String>,
     pub(in crate::bridges) event: String,
     pub(in crate::bridges) head_branch: Option<String>,
-    /// None where it was deleted.
+    /// `None` if the repository was deleted.
     pub(in crate::bridges) head_repository: Option<Repository>,
     pub(in crate::bridges) actor: Option<Actor>,
     #[serde(default)]
@@ -40,7 +41,8 @@ struct Jobs {
     jobs: Vec<Job>,
 }
 
-/// Its times are in UTC, and written alike.
+/// A job of a workflow run. All timestamps have the same UTC format, so they can be compared as
+/// strings.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Job {
@@ -51,19 +53,23 @@ struct Job {
     completed_at: Option<String>,
 }
 
-/// What became of jobs that lost their machines.
+/// The result of trying to re-run jobs that lost their machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::bridges) enum Rerun {
-    /// GitHub refuses until all of the workflow has ended.
+    /// GitHub rejects a re-run until the whole workflow run has ended.
     Later,
     Begun,
-    /// Somebody else did it, or something else failed too.
+    /// The run was already re-run, or cannot be re-run safely, for example because another job also
+    /// failed.
     Never,
 }
 
 impl GitHub {
-    /// Has the failed jobs of a run's first attempt run again, if each of them lost its machine here. `is_lost`
-    /// says that of a runner's name; `may_repeat` of a label whether its jobs may run twice.
+    /// Re-runs the failed jobs of a workflow run's first attempt, if every one of them lost its
+    /// machine on this farm.
+    ///
+    /// `is_lost` tests a runner's name. `may_repeat` tests whether jobs with a given label may run
+    /// twice.
     pub(in crate::bridges) async fn rerun(
         &self,
         job: &ForgeJob,
@@ -108,7 +114,10 @@ impl GitHub {
     }
 }
 
-/// GitHub runs again what failed or was cancelled, and what needs that: which is not told, but began after it.
+/// Whether a re-run would repeat only lost jobs and jobs that may run twice.
+///
+/// GitHub re-runs failed and cancelled jobs and their dependents. The API does not list
+/// dependencies, so any job that started after the first failure counts as a dependent.
 fn may_run_again(
     jobs: &[Job],
     is_lost: impl Fn(&str) -> bool,

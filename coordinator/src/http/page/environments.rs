@@ -1,4 +1,5 @@
-//! A project's environments: what waits for whom, what is live since when; and its releases.
+//! A project's Environments page, with pending deployment requests and live versions, and its
+//! Releases page.
 
 use maud::{Html, html};
 use steading_model::counted;
@@ -47,7 +48,8 @@ impl Visitor<'_> {
         })
     }
 
-    /// The form names what was shown; no link can say a word.
+    /// Submits a decision on a deployment request. The form's `subject` ties the decision to what
+    /// the user saw. Only a POST can vote, so following a link never does.
     pub(super) async fn vote(
         &self,
         project: &str,

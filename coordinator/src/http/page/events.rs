@@ -1,4 +1,5 @@
-//! A project's events, their approval, and runs by hand.
+//! Pages for a project's events and workflows, with forms to approve an event and to start a
+//! workflow manually.
 
 use futures_util::future::join_all;
 use maud::{Html, html};
@@ -12,7 +13,7 @@ use crate::http::{Fields, Response, see_other};
 
 const EVENTS_SHOWN: u32 = 40;
 
-/// Before the names of a workflow's inputs in its form.
+/// Prefix of the form fields that hold a workflow's inputs.
 const INPUT: &str = "input.";
 
 impl Visitor<'_> {
@@ -171,7 +172,8 @@ impl Visitor<'_> {
                     Some((name.strip_prefix(INPUT)?.to_owned(), value.clone()))
                 })
                 .collect(),
-            // A second click is the same request; another one with what the back button brought is not.
+            // Hash the whole form, so that a double click is idempotent. Going back and submitting
+            // different values creates a new request.
             request_id: blake3::hash(format!("{form:?}").as_bytes()).to_hex().to_string(),
         };
         let event = self.happenings().dispatch(self.ask(request)).await?.into_inner();

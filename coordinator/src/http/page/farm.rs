@@ -1,4 +1,4 @@
-//! For operators: agents, the queue, and what goes out.
+//! Pages for operators: agents, pools and the job queue, and a project's notification deliveries.
 
 use maud::html;
 use steading_model::counted;

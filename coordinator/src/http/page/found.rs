@@ -1,4 +1,4 @@
-//! What a project's runs tell together: tests, lines of logs, cached steps.
+//! Pages that aggregate a project's runs: test history, log search and cached steps.
 
 use maud::html;
 use steading_base::now_ms;

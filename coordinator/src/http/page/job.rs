@@ -1,4 +1,4 @@
-//! One attempt of a job: its steps, and some lines of one of their logs.
+//! The page for one attempt of a job: its steps, and a section of one step's log.
 
 use futures_util::{TryStreamExt as _, future};
 use http_body::Frame;
@@ -20,12 +20,12 @@ use crate::http::{Fields, Response, ansi, markdown, see_other, with_body};
 use crate::insights::cached_step;
 use crate::lines::failed_step;
 
-/// Lines of a log that are shown at once, and how many of them stand before the one that is meant.
+/// Number of log lines per page. When linking to a line, `LINES_BEFORE` of them precede it.
 const LINES: u64 = 240;
 const LINES_BEFORE: u64 = LINES / 3;
 
-/// Of the first view of a failure, which is waited for: a browser takes most of a millisecond to lay a line out.
-/// The script brings the others.
+/// Number of lines in the first render of a failure, kept small because a browser needs almost a
+/// millisecond to lay out each line. The page's script then loads the rest.
 const LINES_AT_FAILURE: u64 = 42;
 
 struct Step {
@@ -41,17 +41,21 @@ pub(super) fn stream_of(step: &str) -> Option<u32> {
 }
 
 impl Visitor<'_> {
-    /// Where a failed status leads: the first failing line, or as near to one as there is. It is shown here, for a
-    /// redirect takes a tenth of the time that there is. None: no job has failed.
+    /// The target of a failing commit status: the first failing line, or the nearest page to it.
+    /// Returns `None` if no failed job can be shown.
+    ///
+    /// The page is rendered directly, because a redirect would use up a tenth of the latency
+    /// budget.
     pub(super) async fn failure(&self, run_id: u64) -> Result<Option<Page>, Status> {
         let run = self.get_run(run_id).await?;
         let failed = run
             .jobs
             .iter()
             .filter(|job| Sign::of_job(job) == Sign::Failed)
-            // One that never began has no line.
+            // Prefer jobs that started, because the others have no log.
             .min_by_key(|job| (job.attempt == 0, job.finished_ms));
-        // The log of one that a retry found impossible is of the attempt before.
+        // Skip a job that a retry failed without starting it. Its log belongs to the previous
+        // attempt.
         let Some(job) = failed.filter(|it| it.started_ms > 0 || it.attempt == 0) else {
             return Ok(None);
         };
@@ -71,7 +75,7 @@ impl Visitor<'_> {
         Ok((attempt, result))
     }
 
-    /// `stream`: none for the step that most would want to see.
+    /// Renders a job's page. If `stream` is `None`, shows the most relevant step.
     pub(super) async fn job(
         &self,
         of: v1::GetAttemptRequest,
@@ -99,7 +103,7 @@ impl Visitor<'_> {
         };
         let step = match stream {
             Some(stream) => steps.iter().find(|it| it.stream == stream),
-            // A job's time is over in the step that is cancelled.
+            // If the job timed out, the cancelled step is the step that was running.
             None => failed
                 .or_else(|| steps.iter().find(|it| it.sign == Sign::Cancelled))
                 .or_else(|| steps.iter().rfind(said))
@@ -204,7 +208,8 @@ impl Visitor<'_> {
                 @for (number, text) in (log.from..).zip(&log.lines) {
                     @let is_failing = has_failed && number == log.failing;
                     div id={ "L" (number) } .marked[marked.contains(&number)] .failing[is_failing] {
-                        // Hundreds of stops for the keyboard would be none.
+                        // Only the failing line is a tab stop, because hundreds of stops would make
+                        // keyboard navigation useless.
                         a.number id=[is_failing.then_some("failure")] tabindex=[(!is_failing).then_some(-1)] autofocus[is_failing && is_first]
                             href={ (here) "&from=" (log.from) "&line=" (number) "#L" (number) } { (number) }
                         (shown(text))
@@ -218,7 +223,8 @@ impl Visitor<'_> {
         })
     }
 
-    /// Leads to the line of an annotation; to its step where it has none. The log is searched once, not with each refresh.
+    /// Redirects to an annotation's log line, or to its step if the line is not found. The redirect
+    /// avoids searching the log on every refresh.
     pub(super) async fn find(
         &self,
         of: v1::GetAttemptRequest,
@@ -273,7 +279,8 @@ impl Visitor<'_> {
     }
 }
 
-/// By the result, or by what the agent tells meanwhile; and each log that neither names.
+/// Lists the attempt's steps from its result or, while it runs, from the agent's progress reports.
+/// Adds an entry for each log stream that belongs to no listed step.
 fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
     let ended = result.steps.iter().map(|it| {
         let outcome =
@@ -319,7 +326,7 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
     steps
 }
 
-/// Steps, attempts, and the way to what stands below the log.
+/// Renders the sidebar: the steps, links to annotations and the summary, and the attempts.
 fn beside(
     of: &v1::GetAttemptRequest,
     job: &v1::Job,
@@ -348,7 +355,7 @@ fn beside(
     }
 }
 
-/// With the marks that the runner leaves in words.
+/// Renders a log line, replacing markers such as `##[error]` with styled labels.
 fn shown(line: &str) -> Html {
     let (class, word, rest) = match line.strip_prefix("##[").and_then(|it| it.split_once(']')) {
         Some(("error", rest)) => ("red", "Error: ", rest),

@@ -1,5 +1,5 @@
-//! A view as JSON: the services' answers that it was made of, as protobuf maps them to JSON, with the names that the
-//! `.proto` files have.
+//! The JSON form of a page: the gRPC responses that the page was built from, in protobuf's JSON
+//! mapping with the field names of the `.proto` files.
 
 use std::sync::LazyLock;
 
@@ -12,7 +12,7 @@ static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(steading_proto::FILE_DESCRIPTOR_SET).expect("it was compiled with them")
 });
 
-/// None where HTML is wanted.
+/// Collects a page's JSON members. Holds `None` if the client requested HTML.
 pub(super) struct Json(pub(super) Option<Mutex<Map<String, Value>>>);
 
 impl Json {
@@ -31,9 +31,9 @@ impl Json {
     }
 }
 
-/// One of our messages, as the page and `--json` have it.
+/// Converts a `steading.v1` message to JSON, as used by the web UI and the CLI's `--json`.
 pub fn json_of<T: Message>(message: &T) -> Value {
-    // Rust calls them as the files do.
+    // Generated Rust types have the same names as their protobuf messages.
     of_bytes(
         std::any::type_name::<T>().rsplit("::").next().unwrap_or_default(),
         &message.encode_to_vec(),

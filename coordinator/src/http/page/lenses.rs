@@ -1,5 +1,7 @@
-//! One list of jobs, three ways to look at it. Selection and filter stand in the address, so all three have the same.
-//! None draws more than fits a few screens: what is left out is what the filter is for.
+//! Renders a run's jobs as a tree, a waterfall or a dependency graph.
+//!
+//! The selected job and the filter are URL parameters, so all three views share them. Each view
+//! draws at most a few screens of jobs, and users reach the rest through the filter.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,18 +16,20 @@ use super::parts::{Sign, either, kind_label, message, query_of, took};
 use crate::http::Fields;
 use crate::insights::kind_word;
 
-/// As addresses and people call them.
+/// Each view's URL parameter value and label.
 pub(super) const LENSES: [(&str, &str); 3] =
     [("tree", "Tree"), ("waterfall", "Waterfall"), ("graph", "Graph")];
 
-/// Jobs that are shown, unless all are asked for; and spans of each.
+/// Number of jobs shown unless the user requests all of them.
 const JOBS_SHOWN: usize = 60;
 const SPANS_SHOWN: usize = 24;
-/// Of the graph: how far from the selection it goes, the keys of a column, and the characters of a name.
+/// The graph shows this many columns on each side of the selected job. The next constants limit the
+/// boxes per column and the characters per name.
 const REACH: usize = 2;
 const KEYS_SHOWN: usize = 10;
 const NAME_CHARS: usize = 17;
-/// A key's box, and from one to the next; pixels.
+/// Width and height of a box in the graph, in pixels. `STEP` is the distance from one box to the
+/// next.
 const BOX: (usize, usize) = (140, 30);
 const STEP: (usize, usize) = (168, 40);
 
@@ -40,10 +44,10 @@ pub(super) struct Lens<'a> {
     run: &'a v1::Run,
     all: &'a v1::Timeline,
     query: &'a Fields,
-    /// What most wants to be seen first.
+    /// The jobs, most relevant first.
     rows: Vec<Row<'a>>,
     selected: u64,
-    /// Of a name, in lower case.
+    /// The job name filter, in lower case.
     part: String,
 }
 
@@ -76,7 +80,7 @@ impl<'a> Lens<'a> {
         self.rows.iter().find(|it| it.job.job_id == self.selected)
     }
 
-    /// To the same, but for one field.
+    /// A link to the current view with one query parameter changed.
     pub(super) fn link(&self, name: &str, value: &str) -> String {
         let fields = ["lens", "job", "q", "only", "all"].map(|it| {
             (it, if it == name { value } else { self.query.get(it).unwrap_or_default() })
@@ -87,7 +91,7 @@ impl<'a> Lens<'a> {
     pub(super) fn render(&self) -> Html {
         let wanted = Vec::from_iter(self.rows.iter().filter(|it| self.wants(it)));
         let most = if self.query.get("all").is_some() { usize::MAX } else { JOBS_SHOWN };
-        // However many have failed, the critical path is there.
+        // Always show the critical path, however many jobs have failed.
         let shown = wanted
             .iter()
             .enumerate()
@@ -125,7 +129,8 @@ impl<'a> Lens<'a> {
         html! { a.name.soft href=(self.link("job", &job.job_id.to_string())) aria-current=[is_selected] { (either(&job.name, &job.key)) } }
     }
 
-    /// The legs of a matrix, and the jobs of a called pipeline, are folded into one row. What failed stands on top.
+    /// Renders the tree view. The jobs of a matrix or a reusable workflow fold into one row, and
+    /// failed jobs come first.
     fn tree(&self, wanted: &[&Row<'_>], shown: &[&Row<'_>]) -> Html {
         let mut groups: BTreeMap<&str, (Vec<&Row<'_>>, Vec<&Row<'_>>)> = BTreeMap::new();
         wanted.iter().for_each(|it| groups.entry(outermost(&it.job.key)).or_default().0.push(it));
@@ -179,7 +184,8 @@ impl<'a> Lens<'a> {
         }
     }
 
-    /// A line goes along each critical job, and down to the next one. Lengths are attributes: the policy refuses styles.
+    /// Renders the waterfall view, with a line connecting the jobs on the critical path. Sizes are
+    /// SVG attributes, because the content security policy forbids inline styles.
     fn waterfall(&self, shown: &mut [&Row<'_>]) -> Html {
         shown.sort_by_key(|it| {
             (it.job.queued_ms, it.sign == Sign::Waits, it.job.started_ms, it.job.job_id)
@@ -220,7 +226,8 @@ impl<'a> Lens<'a> {
         }
     }
 
-    /// What the selected job's key needs on the left, what needs it on the right.
+    /// Renders the graph view, with the selected job's dependencies on the left and its dependents
+    /// on the right.
     fn graph(&self) -> Html {
         let Some(middle) = self.selected() else { return html! { p.quiet { "No jobs yet." } } };
         let mut legs: BTreeMap<&str, Vec<&Row<'_>>> = BTreeMap::new();
@@ -250,7 +257,8 @@ impl<'a> Lens<'a> {
                 .map(|it| if is_before { *it } else { (it.1, it.0) })
                 .filter(|it| from.contains(&it.1));
             let near = BTreeSet::from_iter(next.map(|it| it.0).filter(|key| !seen.contains(key)));
-            // One that is also reached by another of them stands beyond that one.
+            // A job that is also reachable through another job in this column belongs in a later
+            // column.
             let beyond = edges
                 .iter()
                 .map(|it| if is_before { *it } else { (it.1, it.0) })
@@ -300,7 +308,8 @@ impl<'a> Lens<'a> {
     }
 }
 
-/// For a box of the graph. Jobs that one calls differ at their ends.
+/// Shortens a job key to fit a box. Jobs of a reusable workflow keep the end of their key, where
+/// they differ.
 fn short(key: &str) -> String {
     let chars = Vec::from_iter(key.chars());
     if chars.len() <= NAME_CHARS {

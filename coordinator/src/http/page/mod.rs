@@ -1,16 +1,21 @@
-//! The views, by address.
+//! Routes the web UI's requests to pages, and renders the common page layout.
 //!
-//! | | |
+//! | Path | Content |
 //! | --- | --- |
-//! | `/`, `/projects/P` | runs |
-//! | `/projects/P/events[/N]`, `/projects/P/workflows` | events, with approval; runs by hand |
-//! | `/projects/P/environments`, `/releases` | what waits for approval, what is live; what was built |
-//! | `/projects/P/tests`, `/search`, `/cache`, `/deliveries`; `/farm` | what its runs tell together; agents and the queue |
-//! | `/runs/R?lens=waterfall&job=J&q=…`, `/runs/R/failure` | a run with its jobs; its first failing line |
-//! | `/runs/R/artifact?name=N&path=P` | a folder of an artifact, or a file to save |
-//! | `/runs/R/jobs/J[/steps/S]?attempt=2&line=120&to=134` | steps and a log; `?raw` for all of its bytes; `?find=` leads to the line of an annotation |
+//! | `/`, `/projects/P` | Lists of runs |
+//! | `/projects/P/events[/N]`, `/workflows` | Events and their approval; manual runs |
+//! | `/projects/P/environments`, `/releases` | Deployment requests, live versions and releases |
+//! | `/projects/P/tests`, `/search`, `/cache` | Test history, log search and cached steps |
+//! | `/projects/P/deliveries` | Notification deliveries |
+//! | `/farm` | Agents and the job queue |
+//! | `/runs/R?lens=waterfall&job=J&q=…` | A run and its jobs |
+//! | `/runs/R/failure` | The run's first failing log line |
+//! | `/runs/R/artifact?name=N&path=P` | An artifact's directory listing or file download |
+//! | `/runs/R/jobs/J[/steps/S]?attempt=2&line=120&to=134` | A job's steps and a step's log |
 //!
-//! With `?json`, or for who accepts nothing before `application/json`, each is JSON.
+//! For a step's log, `?raw` downloads the whole log and `?find=` redirects to an annotation's line.
+//! Every page returns JSON instead of HTML with `?json`, or if `Accept` starts with
+//! `application/json`.
 
 mod environments;
 mod events;
@@ -38,38 +43,42 @@ use super::{Door, Fields, Response, STYLE, call, see_other, whole};
 use json::Json;
 pub use json::json_of;
 
-/// Largest answer of a service, bytes: a run with all its jobs, or a job's result.
+/// Maximum size of a gRPC response, in bytes. Large enough for a run with all its jobs, or a job's
+/// result.
 const ANSWER_BYTES_MAX: usize = 80 << 20;
 
-/// Between two fetches of a view, milliseconds: of what goes on, and of what rests.
+/// Refresh interval of a page with work in progress, in milliseconds. Other live pages use
+/// `IDLE_REFRESH_MS`.
 const BUSY_MS: u32 = 1_000;
 const CALM_MS: u32 = 3_000;
 
-/// Somebody with a session.
+/// One request from a signed-in user. Each page is a method of this type.
 pub(super) struct Visitor<'a> {
     door: &'a Door,
     name: String,
-    /// `ROLE/ID`.
+    /// The user's identity, as `ROLE/ID`.
     who: String,
     json: Json,
-    /// The script asks, for a view that is on the screen already.
+    /// Whether the page's script is refreshing a page that is already displayed.
     is_again: bool,
 }
 
 pub(super) struct Page {
     pub(super) status: StatusCode,
     pub(super) title: String,
-    /// The way to it: texts, with where they lead.
+    /// Breadcrumbs, as label and URL.
     pub(super) trail: Vec<(String, String)>,
     pub(super) body: Html,
-    /// After so many milliseconds the script fetches it again; 0: never.
+    /// Delay until the page's script refreshes the page, in milliseconds. 0 disables refreshing.
     pub(super) live_ms: u32,
-    /// Grows with what agents have told of it; 0 where nothing goes on. A new leader has to be told again,
-    /// and the script keeps what it has meanwhile.
+    /// A counter that grows with the progress that agents have reported, or 0 if nothing is
+    /// running. A new leader starts without progress, so the script keeps its current content until
+    /// the counter catches up.
     pub(super) heard: u64,
-    /// The commands that make sense next.
+    /// CLI commands to suggest at the bottom of the page.
     pub(super) next: Vec<String>,
-    /// Where it stays what it is, if not where it was asked for: the script goes on with that.
+    /// The page's permanent URL, if it differs from the requested URL. The script uses it for
+    /// refreshes.
     pub(super) address: Option<String>,
 }
 
@@ -86,7 +95,7 @@ impl<'a> Visitor<'a> {
         query: &Fields,
         form: Option<&Fields>,
     ) -> Result<Response, Status> {
-        // As the command line prints it, too.
+        // Also accept `run-7`, as the CLI prints it.
         let run_id = |text: &str| number(text.strip_prefix("run-").unwrap_or(text));
         let page = match (path, form) {
             ([""], None) => self.all_runs(query).await?,
@@ -139,7 +148,7 @@ impl<'a> Visitor<'a> {
         Ok(page.respond(self.door, Some(self)))
     }
 
-    /// A view of a project. The project is asked for only where there is such a view.
+    /// Routes to one of a project's pages. The project is fetched only if the page exists.
     async fn of_project(&self, name: &str, view: &[&str], query: &Fields) -> Result<Page, Status> {
         let project = self.project(name);
         match view {
@@ -173,7 +182,7 @@ impl<'a> Visitor<'a> {
         EventsClient::new(self.door.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// The first page of them; `name`: this one alone.
+    /// Returns the first page of projects, or only the project `name` if that is not empty.
     async fn projects(&self, name: &str) -> Result<Vec<v1::Project>, Status> {
         let request =
             self.ask(v1::ListProjectsRequest { name: name.to_owned(), ..Default::default() });
@@ -193,7 +202,7 @@ impl<'a> Visitor<'a> {
         self.project(project).await.is_ok_and(|it| it.right() >= v1::Right::Run)
     }
 
-    /// Why there is no view.
+    /// Renders an error page.
     pub(super) fn trouble(&self, status: &Status) -> Response {
         self.json.put("error", || status.message().into());
         Page::trouble(status).respond(self.door, Some(self))
@@ -214,7 +223,7 @@ impl Page {
         }
     }
 
-    /// One of a project's tabs, with `body` below the row of them.
+    /// A project page that shows `body` below the project's tab bar.
     fn tab(project: &str, tab: &str, body: Html) -> Self {
         let body = html! { (parts::tabs(project, tab)) (body) };
         Self { trail: parts::trail(project), ..Self::new(&format!("{tab} · {project}"), body) }

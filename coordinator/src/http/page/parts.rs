@@ -1,4 +1,4 @@
-//! What several views show alike.
+//! HTML components and URL helpers shared by several pages.
 
 use form_urlencoded::Serializer;
 use maud::{Html, html};
@@ -12,26 +12,27 @@ use crate::http::ansi;
 use crate::insights::kind_word;
 use crate::lines::sought;
 
-/// How something stands. Each has a shape of its own: colour alone tells nobody who cannot see it.
+/// The status icon of a run, job, step or event. Each status has its own shape, so that the icons
+/// do not depend on colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Sign {
     Failed,
-    /// It failed, and that fails nothing.
+    /// Failed, but allowed to fail, as with `continue-on-error`.
     Forgiven,
     Asks,
     Runs,
     Waits,
     Cancelled,
     Passed,
-    /// Of an event, whatever becomes of its runs.
+    /// An event that started runs, regardless of their results.
     Started,
     Skipped,
-    /// Nothing is known of it but its log.
+    /// A log stream with no known step status.
     Logged,
 }
 
 impl Sign {
-    /// `open`: while it has not ended.
+    /// The icon for a conclusion. `open` is used if there is no conclusion yet.
     pub(super) const fn of(conclusion: Conclusion, open: Self) -> Self {
         match conclusion {
             Conclusion::Unspecified => open,
@@ -51,7 +52,7 @@ impl Sign {
         if self == Self::Failed && is_forgiven { Self::Forgiven } else { self }
     }
 
-    /// Its shape, its colour and its word.
+    /// The icon's symbol, CSS colour class and text label.
     pub(super) const fn looks(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Failed => ("✗", "red", "failed"),
@@ -77,7 +78,7 @@ impl maud::ToHtml for Sign {
     }
 }
 
-/// The heading of a project's views, and the way to the others.
+/// A project's heading and tab bar.
 pub(super) fn tabs(project: &str, current: &str) -> Html {
     html! {
         h1 { (project) }
@@ -110,7 +111,8 @@ pub(super) fn ago(ms: u64) -> Html {
     html! { time datetime={ (date) "Z" } title={ (date) " UTC" } { (text) } }
 }
 
-/// Of what goes on, in whole seconds so far; nothing of what has not begun.
+/// Renders a duration. Work in progress shows whole seconds so far, and work that has not started
+/// shows nothing.
 pub(super) fn took(started_ms: u64, finished_ms: u64) -> Html {
     let text = match (started_ms, finished_ms) {
         (0, _) => String::new(),
@@ -121,7 +123,7 @@ pub(super) fn took(started_ms: u64, finished_ms: u64) -> Html {
     html! { span.took { (text) } }
 }
 
-/// A ref and a commit, as people call them.
+/// Renders a ref and a commit in short form, such as `main` or `#12` and the first eight digits.
 pub(super) fn place(git_ref: &str, commit: &str) -> Html {
     let pull = git_ref.strip_prefix("refs/pull/").and_then(|it| it.split('/').next());
     let name = ["refs/heads/", "refs/tags/"].iter().find_map(|kind| git_ref.strip_prefix(kind));
@@ -131,7 +133,7 @@ pub(super) fn place(git_ref: &str, commit: &str) -> Html {
     }
 }
 
-/// The first of two that says something.
+/// Returns `one`, or `other` if `one` is blank.
 pub(super) fn either<'a>(one: &'a str, other: &'a str) -> &'a str {
     if one.trim().is_empty() { other } else { one }
 }
@@ -160,10 +162,11 @@ pub(super) const fn kind_label(kind: Kind) -> &'static str {
     }
 }
 
-/// In addresses, for the log of what belongs to no step. Steps count from 1, as for `stead logs`.
+/// The step name in URLs for the job's own log stream. Real steps are numbered from 1, as in
+/// `stead logs`.
 pub(super) const OF_THE_JOB: &str = "job";
 
-/// Of a step's log. It names its attempt, so that it shows the same after a retry.
+/// The URL of a step's log. It includes the attempt, so it shows the same log after a retry.
 pub(super) fn address(of: &v1::GetAttemptRequest, stream: u32) -> String {
     let step = if stream == JOB_LOG_STREAM {
         OF_THE_JOB.to_owned()
@@ -173,14 +176,14 @@ pub(super) fn address(of: &v1::GetAttemptRequest, stream: u32) -> String {
     format!("/runs/{}/jobs/{}/steps/{step}?attempt={}", of.run_id, of.job_id, of.attempt)
 }
 
-/// `?…` of those that are not empty.
+/// Builds a query string, including the `?`, from the pairs with non-empty values.
 pub(super) fn query_of(pairs: &[(&str, &str)]) -> String {
     Serializer::for_suffix("?".to_owned(), 1)
         .extend_pairs(pairs.iter().filter(|it| !it.1.is_empty()))
         .finish()
 }
 
-/// Where the result of a cached step came from, or why it had to be made.
+/// Describes where a cached step's result came from, or why the step missed the cache.
 pub(super) fn origin(it: &v1::CachedStep) -> Html {
     let word = kind_word(it.kind());
     html! {
@@ -196,7 +199,7 @@ pub(super) fn origin(it: &v1::CachedStep) -> Html {
     }
 }
 
-/// Each beside the lines that it is about.
+/// Renders annotations, each with the source lines that it refers to.
 pub(super) fn annotations(all: &v1::Annotations) -> Html {
     html! {
         h2 #annotations { "Annotations" }
@@ -214,7 +217,7 @@ pub(super) fn annotations(all: &v1::Annotations) -> Html {
     }
 }
 
-/// `says`: with what each said when it failed last.
+/// Renders a list of tests. `with_messages` adds each test's latest failure message.
 pub(super) fn tests(all: &[v1::Test], says: bool) -> Html {
     html! {
         ul.rows { @for it in all {

@@ -1,4 +1,5 @@
-//! A run: its jobs through a lens, the one that is selected, and what they left.
+//! The page for one run: its jobs, the selected job's details, and test results, annotations and
+//! artifacts.
 
 use futures_util::stream;
 use http_body::Frame;
@@ -21,7 +22,8 @@ use super::{BUSY_MS, CALM_MS, Page, Visitor};
 use crate::http::{Fields, Response, call, with_body};
 use crate::insights::kind_word;
 
-/// Failed tests, summaries, and spans and cached steps of a job, that are shown.
+/// Maximum number of failed tests and summaries shown for a run, and of spans and cached steps for
+/// a job.
 const SHOWN_MAX: usize = 20;
 
 impl Visitor<'_> {
@@ -89,7 +91,7 @@ impl Visitor<'_> {
         Ok(Page { trail: trail_of(&run), live_ms, heard, next, ..Page::new(&title, body) })
     }
 
-    /// What its jobs said besides their logs.
+    /// Renders the run's test results, annotations and links to summaries.
     async fn left(&self, run: &v1::Run, all: &v1::Timeline) -> Result<Html, Status> {
         let (run_id, sum) = (run.run_id, |of: fn(&v1::JobTimeline) -> u32| {
             all.jobs.iter().map(|it| u64::from(of(it))).sum::<u64>()
@@ -126,7 +128,8 @@ impl Visitor<'_> {
         })
     }
 
-    /// A file is only ever saved: shown, it would run as this page.
+    /// Lists an artifact's directory or downloads one of its files. A file is never displayed
+    /// inline, because its scripts would run with the web UI's origin.
     pub(super) async fn artifact(&self, run_id: u64, query: &Fields) -> Result<Response, Status> {
         let wanted = v1::ReadArtifactRequest {
             run_id,
@@ -188,7 +191,7 @@ impl Visitor<'_> {
     }
 }
 
-/// The lenses, and the filter that all have.
+/// Renders the tabs for the job views and their shared filter.
 fn chooser(lens: &Lens<'_>, query: &Fields) -> Html {
     html! {
         div.chooser {

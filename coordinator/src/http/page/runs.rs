@@ -1,4 +1,4 @@
-//! Lists of runs, and what can be done with one.
+//! Pages that list runs, and the actions that cancel or re-run a run.
 
 use maud::{Html, html};
 use steading_proto::v1;
@@ -54,7 +54,7 @@ impl Visitor<'_> {
         Ok(self.pipelines().get_run(self.ask(v1::GetRunRequest { run_id })).await?.into_inner())
     }
 
-    /// What the visitor can do with the run.
+    /// Renders the button that applies to the run's state, if the user may use it.
     pub(super) async fn buttons(&self, run: &v1::Run) -> Html {
         let (verb, text) = match sign(run) {
             Sign::Runs if !run.cancelling => ("cancel", "Cancel run"),
@@ -67,7 +67,8 @@ impl Visitor<'_> {
         let form = html! {
             form id=(verb) method="post" action={ "/runs/" (run.run_id) "/" (verb) } { button name="retries" value=(run.retries) { (text) } }
         };
-        // It comes in the place of a button, and must not take the second half of a double click.
+        // Require confirmation if this button replaces one that was just clicked, so that a double
+        // click cannot trigger both.
         let first = match sign(run) {
             Sign::Runs if run.cancelling => Some("Force cancel…"),
             Sign::Runs if run.retries > 0 => Some("Cancel run…"),
@@ -89,13 +90,13 @@ impl Visitor<'_> {
             ..Default::default()
         };
         match self.pipelines().cancel_run(self.ask(request)).await {
-            // It has ended meanwhile, as its view says.
+            // `FAILED_PRECONDITION` means that the run has already ended, which its page will show.
             Err(status) if status.code() != Code::FailedPrecondition => Err(status),
             Ok(_) | Err(_) => see_other(&format!("/runs/{run_id}")),
         }
     }
 
-    /// A second click is the same request.
+    /// Re-runs the run's failed jobs. The request ID makes a double click idempotent.
     pub(super) async fn retry(&self, run_id: u64, form: &Fields) -> Result<Response, Status> {
         let request_id = format!("retry-{run_id}-{}", form.number::<u32>("retries"));
         let request = v1::RetryRunRequest { run_id, request_id, redeploy: false };

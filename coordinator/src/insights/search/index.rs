@@ -32,18 +32,19 @@ use crate::blocking::giving_way;
 use crate::insights::Insights;
 use crate::replica::Replica;
 
-/// Begins a file, before the length of its table.
+/// The first bytes of an index file. The length of the table follows.
 const MAGIC: &[u8; 4] = b"SIX3";
-/// Of a log at once, bytes.
+/// Maximum number of log bytes covered by one filter.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Filters of one run, and all files, bytes: beyond these logs are read through.
+/// Maximum size of one run's filters, in bytes. `ALL_BYTES_MAX` limits all index files. Logs beyond
+/// these limits are scanned in full.
 const FILTERS_BYTES_MAX: usize = 64 << 20;
 const ALL_BYTES_MAX: u64 = 8 << 30;
-/// Between two looks for runs that have ended, and how many are indexed before the next one.
+/// Interval between scans for finished runs. Each pass indexes at most `RUNS_PER_PASS` runs.
 const PERIOD: Duration = Duration::from_secs(2);
 const RUNS_AT_ONCE: usize = 100;
 
-/// Whole lines of one log.
+/// A section of one log that consists of whole lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Piece {
     pub(super) job: u64,
@@ -52,9 +53,10 @@ pub(super) struct Piece {
     pub(super) blob: Digest,
     pub(super) offset: u64,
     pub(super) len: u64,
-    /// Lines before it.
+    /// Number of lines before this piece.
     pub(super) lines: u64,
-    /// Where its filter is behind the table, and how long: 0 where it has none.
+    /// Offset of the piece's filter, counted from the end of the table. `filter_len` is 0 if the
+    /// piece has no filter.
     filter_at: u64,
     filter_len: u64,
 }
@@ -69,18 +71,18 @@ impl Piece {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Table {
-    /// Of the run.
+    /// The version of the run that was indexed.
     version: u64,
     pub(super) git_ref: String,
-    /// By job, attempt, stream and offset.
+    /// Sorted by job, attempt, stream and offset.
     pub(super) pieces: Vec<Piece>,
-    /// Jobs of which a result is lost, and with it which logs they have.
+    /// Jobs with a lost result, whose logs are therefore unknown.
     pub(super) lost: Vec<u64>,
 }
 
 record! { Table { version, git_ref, pieces, lost } }
 
-/// A file's filters, and where they begin.
+/// An open index file and the offset at which its filters start.
 pub(super) struct Filters(File, u64);
 
 impl Filters {
@@ -97,7 +99,7 @@ impl Filters {
     }
 }
 
-/// Calls `each` with whole lines, a MiB at most, until it says false.
+/// Calls `each` with chunks of whole lines, at most 1 MiB each, until it returns false.
 pub(super) fn in_pieces(
     file: &impl std::os::unix::fs::FileExt,
     (mut offset, len): (u64, u64),
@@ -107,7 +109,7 @@ pub(super) fn in_pieces(
     while offset < end {
         let bytes = &mut bytes[..(end - offset).min(PIECE_BYTES) as usize];
         file.read_exact_at(bytes, offset)?;
-        // A longer line is cut between two words.
+        // A line that exceeds the chunk is split between two words.
         let cut = memchr::memrchr(b'\n', bytes).or_else(|| memchr::memrchr(b' ', bytes));
         let len =
             cut.filter(|_| offset + (bytes.len() as u64) < end).map_or(bytes.len(), |at| at + 1);
@@ -129,12 +131,13 @@ fn open(path: &Path) -> Option<(Table, Filters)> {
 }
 
 impl Insights {
-    /// None where the run has none that is current and whole: what was lost may be back.
+    /// Opens the run's index. Returns `None` if the index is missing, outdated or records lost
+    /// results, which may have been restored since.
     pub(super) fn index(&self, run: &Run) -> Option<(Table, Filters)> {
         open(&self.path(run.id)).filter(|it| it.0.version == run.version && it.0.lost.is_empty())
     }
 
-    /// Each log as one piece, without filters.
+    /// Builds a table without filters, in which each log is a single piece.
     pub(super) fn table(&self, state: &State, run: &Run) -> Result<Table, Status> {
         let (mut pieces, mut lost) = (Vec::new(), Vec::new());
         for it in self.ended(state, run, |_| true)? {
@@ -160,13 +163,15 @@ impl Insights {
         Ok(Table { version: run.version, git_ref: self.facts(run)?.git_ref.clone(), pieces, lost })
     }
 
-    /// Indexes runs that end while this replica leads, and forgets those that are retired. It can be ended anywhere.
+    /// Indexes finished runs while this coordinator leads, and deletes the indexes of deleted runs.
+    /// Safe to cancel at any point.
     pub(crate) async fn keep_indexes(self, replica: Replica) -> anyhow::Result<()> {
         let (this, mut seen) = (self.clone(), None);
         let mut known = blocking(move || this.indexes()).await?;
         loop {
             let (state, leads) = (replica.view(), replica.standing().borrow().leads);
-            // One that has not caught up would take all runs for retired.
+            // Catch up first, or a lagging coordinator would delete the indexes of runs that it has
+            // not seen yet.
             if seen == Some((state.version(), leads))
                 || replica.read_barrier_anywhere().await.is_err()
             {
@@ -193,7 +198,8 @@ impl Insights {
         }
     }
 
-    /// Those on the disk, each with its run's version and its bytes. What is none goes.
+    /// Lists the indexes on disk, each with its run's version and its size in bytes. Deletes files
+    /// that are not valid indexes.
     fn indexes(&self) -> BTreeMap<RunId, (u64, u64)> {
         let read = |entry: &std::fs::DirEntry| {
             let run = RunId::from_counter(entry.file_name().to_str()?.parse().ok()?);
@@ -207,7 +213,7 @@ impl Insights {
             .collect()
     }
 
-    /// Whether there is more to do.
+    /// Deletes obsolete indexes and writes missing ones. Returns true if more runs remain.
     fn pass(
         &self,
         state: &State,
@@ -239,16 +245,16 @@ impl Insights {
         Ok(due.len() == RUNS_AT_ONCE)
     }
 
-    /// Answers its bytes.
+    /// Writes the run's index and returns its size in bytes.
     fn write_index(&self, state: &State, run: &Run) -> Result<u64, Status> {
         let (mut table, mut filters) = (self.table(state, run)?, Vec::new());
-        // Nothing is kept longer for having been indexed.
+        // Indexing must not count as a use, which would delay the logs' eviction.
         let front = self.documents.of(run.definition.space()).front().lent();
         for mut rest in std::mem::take(&mut table.pieces) {
             if filters.len() < FILTERS_BYTES_MAX
                 && let Some(file) = front.open_blocking(DigestFunction::Blake3, &rest.blob)?
             {
-                // What cannot be read here is left to who searches.
+                // Read errors are ignored. The unread part gets no filter, so searches scan it.
                 let is_short = rest.len < PIECE_BYTES / 16;
                 let mut read = || {
                     in_pieces(&file, (0, rest.len), |bytes| {

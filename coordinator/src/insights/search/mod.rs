@@ -1,4 +1,5 @@
-//! Lines of a project's logs, by their words.
+//! Searches a project's logs for lines that contain given words. The index only narrows down which
+//! parts of the logs are scanned.
 
 mod index;
 mod words;
@@ -16,13 +17,14 @@ use super::{Insights, full_ref, runs_of};
 use index::{Piece, in_pieces};
 use words::Query;
 
-/// After so long it answers with what it has, and says where to go on.
+/// After this time, a search returns its hits so far with a token to continue.
 const SEARCH_MAX: Duration = Duration::from_millis(800);
-/// Hits of an answer that asks for no number, of any answer, and of one log.
+/// Hits per page if the request gives no page size. The next constants limit the hits per page and
+/// per log.
 const HITS_USUAL: usize = 10;
 const HITS_MAX: usize = 100;
 const HITS_OF_A_LOG_MAX: usize = 5;
-/// Of a line, bytes on each side of the word.
+/// Bytes of a matching line returned on each side of the matched word.
 const AROUND_BYTES: usize = 200;
 
 impl Insights {
@@ -36,7 +38,8 @@ impl Insights {
                 "invalid query: expected at least one word to search for and at most 500 bytes",
             )
         })?;
-        // The run and the log in which it goes on, and where: bytes, and lines before them.
+        // The page token holds the run, the log (job, attempt and stream), a byte offset and the
+        // number of lines before that offset.
         let token: Result<Vec<u64>, _> =
             wanted.page_token.split_terminator('.').map(str::parse).collect();
         let (first, log_from, from) = match token.as_deref() {
@@ -61,7 +64,8 @@ impl Insights {
                     .is_some_and(|it| it.definition.name.to_lowercase().contains(&job))
         };
         let lost = Cell::new(false);
-        // A run's ref is lost with its logs.
+        // A run's ref can be lost along with its logs, so an empty ref does not count as a
+        // different ref.
         let is_other =
             |of_run: &str| !git_ref.is_empty() && !["", git_ref.as_str()].contains(&of_run);
         let stop =
@@ -91,7 +95,7 @@ impl Insights {
             }
             lost.set(lost.get() || table.lost.iter().any(|job| is_wanted(*job)));
             let place = |it: &Piece| [it.job, it.attempt.into(), it.stream.into()];
-            // No line passes for one of a ref that is not known.
+            // If the query filters by ref, return no lines from a run whose ref is unknown.
             let logs = table
                 .pieces
                 .chunk_by(|one, other| place(one) == place(other))
@@ -137,8 +141,10 @@ impl Insights {
         Ok(v1::SearchLogsResponse { hits, next_page_token: String::new(), lost: lost.get() })
     }
 
-    /// Adds the lines that match, with their numbers, from an offset on and until its time is over; answers how far it
-    /// came, in bytes and lines. None where the log is gone.
+    /// Scans a piece of a log from an offset and adds the matching lines, with their numbers, to
+    /// `found`. Stops at the time limit.
+    ///
+    /// Returns the byte offset and line count reached, or `None` if the log is missing.
     fn scan(
         &self,
         (run, piece, (mut offset, mut before)): (&Run, &Piece, (u64, u64)),
@@ -176,7 +182,7 @@ impl Insights {
         Ok(Some((offset, before)))
     }
 
-    /// Without its line.
+    /// Builds a hit for `log`, without its line, text and ref.
     fn hit(&self, state: &State, run: &Run, log: &Piece) -> Result<v1::LogHit, Status> {
         let ended = self.ended(state, run, |job| job.id.counter() == log.job)?;
         let it = ended.iter().find(|it| it.attempt == log.attempt);

@@ -1,13 +1,15 @@
-//! Words of logs and queries, and the filters that say where a word cannot be.
+//! Splits logs and queries into words, and builds the Bloom filters that let a search skip text
+//! without a given word.
 
 use aho_corasick::AhoCorasick;
 
-/// Most bytes of a query, and most words.
+/// Maximum length of a query, in bytes. Only the first `WORDS_MAX` words are checked against
+/// filters.
 const QUERY_BYTES_MAX: usize = 500;
 const WORDS_MAX: usize = 16;
 
-/// A split block Bloom filter, as Parquet's format describes it: a word sets one bit in each of the eight numbers of one
-/// block, so it takes one read to ask for it.
+/// Block size of the split block Bloom filter, as specified by Parquet. A word sets one bit in each
+/// of a block's eight 32-bit integers, so a lookup takes one read.
 pub(super) const BLOCK_BYTES: usize = 32;
 const SALTS: [u32; 8] = [
     0x47b6_137b,
@@ -19,11 +21,13 @@ const SALTS: [u32; 8] = [
     0x9efc_4947,
     0x5c6b_fb31,
 ];
-/// Largest filter, bytes.
+/// Maximum size of a filter, in bytes.
 const FILTER_BYTES_MAX: usize = 64 << 10;
 
-/// The words of a text: runs of letters, digits, `_` and what is not ASCII. The controls that colour it are none, nor are
-/// the quotes, arrows and boxes of U+0080 to U+00BF and U+2000 to U+2BFF, emoji, and the punctuation of Chinese and Japanese.
+/// Splits text into words: runs of letters, digits, `_` and non-ASCII characters.
+///
+/// ANSI escape sequences, emoji, Chinese and Japanese punctuation, and the symbols in U+0080 to
+/// U+00BF and U+2000 to U+2BFF count as separators.
 pub(super) fn words(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         while let len @ 1.. = between(text) {
@@ -36,7 +40,7 @@ pub(super) fn words(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// How many bytes at its beginning part two words.
+/// The length in bytes of the word separator at the start of `text`, or 0.
 fn between(text: &[u8]) -> usize {
     match text {
         [] | [b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_', ..] => 0,
@@ -44,7 +48,7 @@ fn between(text: &[u8]) -> usize {
         [0x1b, b'[', rest @ ..] => {
             3 + rest.iter().take_while(|byte| (0x20..0x40).contains(*byte)).count()
         }
-        // What `tput sgr0` begins with.
+        // A character set selection, which starts the output of `tput sgr0`.
         [0x1b, b'(' | b')', _, ..] => 3,
         [0xc2, 0x80..=0xbf, ..] => 2,
         [0xe3, 0x80, 0x80..=0x84 | 0x88..=0x91, ..]
@@ -56,15 +60,15 @@ fn between(text: &[u8]) -> usize {
     }
 }
 
-/// FNV-1a of its lower case. Indexes on disks depend on it.
+/// The FNV-1a hash of the word in ASCII lower case. Changing it invalidates the indexes on disk.
 fn hash(word: &[u8]) -> u64 {
     word.iter().fold(0xcbf2_9ce4_8422_2325_u64, |it, byte| {
         (it ^ u64::from(byte.to_ascii_lowercase())).wrapping_mul(0x100_0000_01b3)
     })
 }
 
-/// By the mix of SplitMix64. Each log has a `seed` of its own: a word that passes one filter in vain would else pass
-/// those of all runs that print the same.
+/// Mixes a word's hash with a log's `seed`, using the SplitMix64 finalizer. Without a seed, a false
+/// positive would repeat in every run with the same output.
 pub(super) fn mixed(hash: u64, seed: u64) -> u64 {
     let it = hash ^ seed;
     let it = (it ^ it >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -72,12 +76,12 @@ pub(super) fn mixed(hash: u64, seed: u64) -> u64 {
     it ^ it >> 31
 }
 
-/// Where the block of a hash begins in a filter of so many bytes, a power of two.
+/// The offset of a hash's block in a filter of `len` bytes. `len` must be a power of two.
 pub(super) fn block_of(hash: u64, len: usize) -> usize {
     ((hash >> 32) as usize).wrapping_mul(BLOCK_BYTES) & (len - 1)
 }
 
-/// Byte and mask of each of its bits in that block.
+/// The byte index and mask of each of a hash's bits within its block.
 fn bits(hash: u64) -> impl Iterator<Item = (usize, u8)> {
     SALTS.iter().enumerate().map(move |(at, salt)| {
         let bit = (hash as u32).wrapping_mul(*salt) >> 27;
@@ -89,8 +93,10 @@ pub(super) fn may_have(block: &[u8; BLOCK_BYTES], hash: u64) -> bool {
     bits(hash).all(|(at, mask)| block[at] & mask != 0)
 }
 
-/// Of all words of the text. It is folded in half for as long as a third of its bits at most are set then: so a word
-/// that is not there passes about one time in a thousand, and nobody has to count different words.
+/// Builds a filter for all words of `text`.
+///
+/// The filter is repeatedly folded in half as long as at most a third of its bits end up set. This
+/// gives a false positive rate of about 0.1% without counting distinct words.
 pub(super) fn filter(text: &[u8], seed: u64) -> Vec<u8> {
     let mut filter = vec![0; text.len().next_power_of_two().clamp(BLOCK_BYTES, FILTER_BYTES_MAX)];
     for hash in words(text).map(|word| mixed(hash(word), seed)) {
@@ -108,19 +114,19 @@ pub(super) fn filter(text: &[u8], seed: u64) -> Vec<u8> {
     filter
 }
 
-/// What a line has to have, and must not.
+/// A parsed search query: phrases that a line must or must not contain.
 #[derive(Debug)]
 pub(super) struct Query {
-    /// Each is words in a row, and whether it is wanted.
+    /// Each phrase's words, and whether the phrase is required (true) or excluded.
     phrases: Vec<(Vec<Vec<u8>>, bool)>,
-    /// Of all wanted words.
+    /// Hashes of the required words.
     pub(super) hashes: Vec<u64>,
-    /// Finds the longest of them.
+    /// Finds the longest required word, to locate candidate lines.
     pub(super) longest: AhoCorasick,
 }
 
 impl Query {
-    /// None where it wants no word, or is too long.
+    /// Parses a query. Returns `None` if it is too long or requires no word.
     pub(super) fn read(text: &str) -> Option<Self> {
         if text.len() > QUERY_BYTES_MAX {
             return None;
@@ -132,7 +138,8 @@ impl Query {
         };
         for part in text.split(ends) {
             let phrase = Vec::from_iter(words(part.as_bytes()).map(<[u8]>::to_vec));
-            // `--force` is an option that somebody looks for.
+            // A leading `-` excludes a phrase, but `--force` is a command-line option to search
+            // for.
             phrases.extend(
                 (!phrase.is_empty())
                     .then(|| (phrase, !part.starts_with('-') || part.starts_with("--"))),

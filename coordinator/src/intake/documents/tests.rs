@@ -1,3 +1,5 @@
+//! Tests that a parsed workflow is reused only for identical texts in the same project.
+
 use steading_cas::{ActionCache, Store, StoreOptions};
 
 use super::*;

@@ -107,7 +107,7 @@ impl History {
         Ok(())
     }
 
-    /// The fates of the run's skipped jobs.
+    /// The outcomes of the run's skipped jobs, in the form that the planner takes.
     pub(super) fn skipped<'a>(&self, state: &'a State) -> Vec<Fate<'a>> {
         self.skipped.iter().filter_map(|id| state.job(*id)).map(fate).collect()
     }

@@ -1,4 +1,4 @@
-//! From what the planner made to what the state takes.
+//! Converts planned jobs to the size-limited rows that the state machine stores.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use steading_model::limits::{
 use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
 use steading_pipeline::{Group, PlannedJob, Verdict};
 
-/// Longest name of a job, bytes; the rest is cut. It is part of a bounded row.
+/// Maximum length of a job's name, in bytes. Longer names are truncated to fit the row.
 const JOB_NAME_BYTES_MAX: usize = 100;
-/// Of a name that is cut, callers with no more bytes stay whole.
+/// When a name is truncated, a prefix of calling jobs up to this many bytes is kept whole.
 const CALLERS_BYTES_MAX: usize = 85;
 
 pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
@@ -28,13 +28,13 @@ pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
     }
 }
 
-/// The most bytes of secret names that a job's row holds.
+/// Maximum total size of the secret names in a job's row, in bytes.
 const SECRET_NAMES_BYTES_MAX: usize = 256;
 
-/// A job whose row would be too large fails by itself, and not the whole plan.
+/// Fails a job whose row would be too large, so that the rest of the plan is still accepted.
 pub(super) fn fitting(mut job: NewJob) -> NewJob {
     let max = JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX;
-    // How it ends is no part of what it is.
+    // The outcome does not count towards the size of the job's definition.
     let decided = job.decided.take();
     let len = job.to_bytes().len();
     if len <= max {
@@ -90,7 +90,8 @@ fn credentials(planned: steading_pipeline::credentials::Credentials) -> Arc<Cred
     Arc::new(Credentials { always, secrets })
 }
 
-/// Where callers leave a job too little of its own name, they lose their middle: legs differ at both ends.
+/// Truncates a job's name. A long prefix of calling jobs loses its middle, because the names of
+/// matrix jobs differ at both ends.
 fn name(whole: &str) -> String {
     let (callers, own) = whole.rsplit_once(" / ").unwrap_or_default();
     if whole.len() <= JOB_NAME_BYTES_MAX || callers.len() <= CALLERS_BYTES_MAX {
@@ -102,7 +103,8 @@ fn name(whole: &str) -> String {
     format!("{}{rest}", head(callers, JOB_NAME_BYTES_MAX - rest.len()))
 }
 
-/// A long name is told apart by its digest: names are kept in bounded rows.
+/// Converts a concurrency group. A name that is too long for a row is truncated and made unique
+/// with its digest.
 pub(super) fn concurrency(group: Group) -> Concurrency {
     let Group { mut name, cancel_in_progress, queue_all } = group;
     if name.len() > GROUP_NAME_BYTES_MAX {
@@ -121,7 +123,7 @@ pub(super) fn outcome(
     Outcome::decided(conclusion, class, head(&message, OUTCOME_MESSAGE_BYTES_MAX))
 }
 
-/// The digest of nothing: a job that never runs has no spec.
+/// The digest of the empty blob, used as the specification of a job that never runs.
 pub(super) fn no_spec() -> Digest {
     steading_cas::hash::digest_of(DigestFunction::Blake3, b"")
 }

@@ -1,3 +1,5 @@
+//! Tests how large plans are split into chunks and how names are truncated.
+
 use steading_model::limits::head;
 
 use super::*;

@@ -1,54 +1,56 @@
-//! Why a replica had better not lead.
+//! Conditions that bar a replica from leading, and their effect on elections and leadership
+//! transfers.
 
 use std::cmp::Ordering::{Equal, Greater, Less};
 
 use super::TICK_MS;
 
-/// How long a group without a leader waits for one whose disk has room, ticks: then one that
-/// has little is better than none.
+/// How long a replica with a disk or object store problem stays out of elections while no leader
+/// exists. After that, an impaired leader is better than none.
 const LEADERLESS_TICKS_MAX: u64 = 2_000 / TICK_MS;
 
-/// How long one without a leader waits for another whose clock is right, ticks. It stamps
-/// nothing later than what it knows, and hands over as soon as another may lead.
+/// How long a replica with a skewed clock stays out of elections while no leader exists. If it is
+/// elected, it does not advance the log's time, and transfers leadership as soon as possible.
 const CLOCKLESS_TICKS_MAX: u64 = 10_000 / TICK_MS;
 
-/// How long a leader on a full disk that has offered its lead to everybody, and was left with
-/// it, keeps it before it asks again, ticks: while an offer is open, nothing is proposed.
+/// Backoff after a barred leader has offered leadership to every voter without success. Raft
+/// accepts no proposals during a transfer.
 const REFUSED_TICKS: u64 = 8_000 / TICK_MS;
 
-/// A reason not to lead.
+/// A reason why a replica should not be the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bar {
-    /// The clock is far off the others': it must not stamp.
+    /// The clock is far from the other replicas' clocks, so it must not timestamp entries.
     Clock,
     /// The disk is nearly full.
     Disk,
-    /// It cannot use the origin, and another one can.
+    /// This replica cannot use the object store, but another replica can.
     Origin,
 }
 
-/// What to do about an election.
+/// Whether a replica may start an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stand {
-    /// As everybody does.
+    /// The normal election timeout applies.
     Freely,
-    /// Not yet.
+    /// The replica must not start an election yet.
     HoldBack,
-    /// From now on, but not in step with others that held back for as long.
+    /// The wait has just ended. Stagger the election timeout, because other replicas may have
+    /// waited equally long.
     NowOrLater,
 }
 
-/// The reasons that there are.
+/// The bars that are currently set, and the related timers.
 #[derive(Debug, Default)]
 pub(super) struct Bars {
     clock: bool,
     disk: bool,
     origin: bool,
-    /// Ticks without a leader.
+    /// Consecutive ticks without a leader.
     leaderless: u64,
-    /// To whom leadership was offered last.
+    /// The replica to which leadership was last offered.
     offered: Option<u64>,
-    /// The tick before which it is not offered again.
+    /// The earliest tick for the next offer.
     next_offer: u64,
 }
 
@@ -65,12 +67,12 @@ impl Bars {
         self.clock || self.disk || self.origin
     }
 
-    /// Whether it must not say what time it is.
+    /// Whether the clock is barred from timestamping entries.
     pub(super) const fn clock(&self) -> bool {
         self.clock
     }
 
-    /// Whether it may stand for election. Asked once a tick.
+    /// Decides whether the replica may start an election. Call this once per tick.
     pub(super) fn stand(&mut self, leaderless: bool) -> Stand {
         self.leaderless = if leaderless { self.leaderless + 1 } else { 0 };
         let patience = match (self.clock, self.disk || self.origin) {
@@ -85,7 +87,7 @@ impl Bars {
         }
     }
 
-    /// To whom a leader offers its leadership next: to all of them in turn.
+    /// Chooses the next target for a leadership transfer, in round-robin order.
     pub(super) fn next_of(&mut self, others: &[u64], tick: u64) -> Option<u64> {
         if tick < self.next_offer || others.is_empty() {
             return None;
@@ -121,7 +123,7 @@ mod tests {
         bars.set(Bar::Disk, true);
         let mut led = (0..10 * LEADERLESS_TICKS_MAX).map(|_| bars.stand(false));
         assert!(led.all(|stand| stand == Stand::HoldBack), "somebody leads");
-        // One reason does not lift the other.
+        // Clearing one bar leaves the other in effect.
         bars.set(Bar::Clock, false);
         assert_eq!(bars.stand(true), Stand::HoldBack);
         bars.set(Bar::Disk, false);

@@ -1,5 +1,7 @@
-//! What a leader proposes by itself: its hash chain, for the others to compare with theirs,
-//! and the feature level of a group that is new or has no address. Upgrades wait: [`crate::upgrade`].
+//! Proposals that the leader makes on its own: periodic hash chain comparisons, which detect
+//! diverged replicas, and the feature level of a cluster that is new or has no address.
+//!
+//! Other feature level increases wait for the coordinator's `upgrade` module.
 
 use std::collections::VecDeque;
 
@@ -7,19 +9,19 @@ use steading_core::Proposal;
 
 use super::{Node, ReplicaError};
 
-/// Entries between two comparisons.
+/// Number of entries between two chain comparisons.
 const COMPARE_ENTRIES: u64 = 1000;
 
-/// Entries behind which a comparison comes too late to be answered.
+/// Number of recent chain values that are kept. A comparison for an older entry is skipped.
 const REMEMBERED_MAX: usize = 4096;
 
-/// The chain after each of the last entries.
+/// The value of the state's hash chain after each recent entry.
 #[derive(Debug)]
 pub(super) struct Chains {
     last: VecDeque<(u64, [u8; 32])>,
-    /// The entry that was compared last, or is about to be.
+    /// The index of the last comparison that was applied or proposed.
     compared: u64,
-    /// The last entry before the level was asked for.
+    /// The applied index at which a feature level increase was last proposed.
     raised: u64,
 }
 
@@ -42,7 +44,7 @@ impl Chains {
 }
 
 impl Node {
-    /// What a leader should propose now, besides what it is asked to.
+    /// Returns the proposal that the leader should make now on its own, if any.
     pub(crate) fn own_proposal(&mut self) -> Option<Proposal> {
         if self.leads == 0 {
             return None;
@@ -50,7 +52,8 @@ impl Node {
         let (index, level) = (self.applied.index, self.state.feature_level());
         let known = || match self.state.feature_level_known() {
             Some(level) => level.min(self.known),
-            // Nobody else is there, and it has not said what it knows.
+            // A lone replica that has not recorded its supported level uses the level of its
+            // binary.
             None if self.is_alone() => self.known,
             None => level,
         };
@@ -68,13 +71,14 @@ impl Node {
         Some(Proposal::CompareChain { index, chain: self.state.chain() })
     }
 
-    /// Whether the others hash the same. One that was of another version for a while has
-    /// hashes of both in its chain, or got them with a snapshot.
+    /// Whether this replica's hash chain is comparable with those of the others. A chain is not
+    /// comparable if a different version computed part of it, either locally or in a received
+    /// snapshot.
     fn chain_is_common(&self) -> bool {
         self.hashed_by == self.known && self.state.chain_is_common(self.raw.raft.id, self.known)
     }
 
-    /// Compares the leader's chain with this replica's.
+    /// If `proposal` is a chain comparison, checks the leader's chain against this replica's.
     pub(super) fn compare(&mut self, proposal: &Proposal) -> Result<(), ReplicaError> {
         let Proposal::CompareChain { index, chain } = proposal else { return Ok(()) };
         self.chains.compared = self.chains.compared.max(*index);

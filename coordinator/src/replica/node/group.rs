@@ -1,5 +1,5 @@
-//! A member among others: what it hears and says, who leads, who belongs to the group,
-//! and how it goes over to a snapshot of another.
+//! The node's interaction with other replicas: incoming Raft messages, status reports, leadership
+//! transfer, membership changes and snapshot installation.
 
 use std::collections::BTreeMap;
 
@@ -20,42 +20,44 @@ use super::super::wal::Position;
 use super::returning::{ANSWER, ASK};
 use super::{Bar, Chains, ELECTION_TICKS, HEARTBEAT_TICKS, Node, Output, ReplicaError};
 
-/// Is told how a change of the members ended.
+/// Delivers the outcome of a membership change to its caller.
 pub(crate) type Ended = oneshot::Sender<Result<(), ProposeError>>;
 
-/// Who leads, as far as a replica knows.
+/// A replica's current view of leadership, with diagnostics for when no leader exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     pub term: u64,
-    /// The replica that it follows, or itself.
+    /// The current leader, which may be this replica.
     pub leader: Option<u64>,
-    /// It leads, and has applied everything that was committed before its term. It may
-    /// have been deposed and not know it yet: a read barrier tells.
+    /// True if this replica is the leader and has applied everything committed before its term. It
+    /// may have been deposed without noticing; only a read barrier rules that out.
     pub leads: bool,
-    /// One whose directory was put back, and which does not vote before others have answered.
+    /// A voter whose directory was restored from a copy. It does not vote until other replicas
+    /// confirm its log.
     pub put_back: Option<u64>,
-    /// Its own is a copy that was not found whole yet. Known from the start, before the log has told who votes.
+    /// True if this replica's directory is a copy that has not been confirmed as complete. This is
+    /// known at startup, before the membership is.
     pub is_copy: bool,
-    /// Another voter that has stopped for good, …
+    /// One of the other voters that have stopped permanently.
     pub stopped: Option<u64>,
-    /// … and how many have.
+    /// The number of other voters that have stopped permanently.
     pub stopped_count: usize,
-    /// Elections keep failing, though others are there.
+    /// True if elections keep failing although other replicas are reachable.
     pub busy: bool,
 }
 
-/// How far another member is, as the leader knows.
+/// The leader's view of a member's replication progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Index up to which it has the leader's log on disk.
+    /// The index up to which the member has durably stored the leader's log.
     pub matched: u64,
-    /// It was heard of within the last election timeout.
+    /// True if the member sent a message within the last election timeout.
     pub active: bool,
-    /// It has stopped for good, as it said.
+    /// True if the member reported that it has stopped permanently.
     pub condemned: bool,
 }
 
-/// The group, as one of its members sees it.
+/// The state of the cluster as seen by one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
     pub standing: Standing,
@@ -63,14 +65,15 @@ pub struct GroupStatus {
     pub commit: u64,
     pub applied: u64,
     pub membership: Membership,
-    /// Of a leader: the voters of before may still be needed. A member goes by a change only when it has heard
-    /// that this is committed, so it holds when a majority has.
+    /// True on a leader while the previous voters may still be needed. A member applies a
+    /// membership change only after learning that it is committed, so the change is complete once a
+    /// majority has learned that.
     pub is_changing: bool,
-    /// Of every member, itself included. Empty unless it leads.
+    /// The progress of every member, including the leader. Empty on a follower.
     pub progress: BTreeMap<u64, Progress>,
 }
 
-/// A snapshot that was received and checked, with its file in place.
+/// A received snapshot that has been verified and stored under its staged name.
 #[derive(Debug)]
 pub(crate) struct Staged {
     pub(crate) header: Header,
@@ -78,7 +81,7 @@ pub(crate) struct Staged {
 }
 
 impl Staged {
-    /// Where the log begins anew, and with whom.
+    /// Returns the position and membership at which the log restarts.
     pub(super) fn restart(&self) -> (Position, ConfState) {
         (self.header.at, (&self.header.membership).into())
     }
@@ -100,13 +103,13 @@ impl Node {
 }
 
 impl Node {
-    /// Whether nobody else is there.
+    /// Whether this replica is the cluster's only member.
     pub(crate) fn is_alone(&self) -> bool {
         self.membership().is_alone(self.raw.raft.id)
     }
 
-    /// Whether nobody else is there, so that time means nothing to it, once it leads: the last
-    /// one of a group that shrank has to be elected first, by itself.
+    /// Whether the node needs no ticks, because it is the leader and the only member. The last
+    /// member of a shrunken cluster still needs ticks until it has elected itself.
     pub(crate) fn is_timeless(&self) -> bool {
         self.raw.raft.state == StateRole::Leader && self.is_alone()
     }
@@ -115,7 +118,7 @@ impl Node {
         Membership::from(self.raw.store().conf_state())
     }
 
-    /// Whether no change of the members is committed that is not applied yet.
+    /// Whether every committed membership change has been applied.
     pub(super) fn knows_members(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let context = GetEntriesContext::empty(false);
@@ -168,17 +171,18 @@ impl Node {
         }
     }
 
-    /// Hears a message of another member. What makes no sense is dropped: Raft says all
-    /// that matters again.
+    /// Handles a message from another replica. Invalid messages are dropped, because Raft resends
+    /// anything that matters.
     pub(crate) fn step(&mut self, message: Message) {
         let raft = &self.raw.raft;
         if message.to != raft.id {
             return;
         }
         match message.get_msg_type() {
-            // Comes with its bytes, by `install`, or not at all.
+            // Snapshots are accepted only through `install`, together with their data.
             MessageType::MsgSnapshot => return,
-            // Clients' proposals travel by other means; members have none of their own.
+            // Requests are forwarded to the leader over gRPC, so these messages are never expected
+            // from a peer.
             MessageType::MsgPropose | MessageType::MsgTransferLeader => return,
             MessageType::MsgTimeoutNow if self.bars.any() || self.memory.holds_back() => return,
             ASK => return self.asked(message),
@@ -192,7 +196,7 @@ impl Node {
             MessageType::MsgHeartbeat if message.term >= raft.term => {
                 let (leader, commit) = (message.from, message.commit);
                 let last = raft.raft_log.last_index();
-                // Raft would panic.
+                // Raft would panic on a commit index beyond its log.
                 if commit > last {
                     let what = format!(
                         "the leader, coordinator {leader}, reports that this coordinator had \
@@ -202,7 +206,7 @@ impl Node {
                     return;
                 }
             }
-            // Raft would answer that it has all that is committed, whatever that is there.
+            // Raft would acknowledge entries up to its commit index without comparing them.
             MessageType::MsgAppend if message.term >= raft.term => {
                 if let Some(index) = self.conflict(&message) {
                     self.failed = Some(ReplicaError::Lost { leader: message.from, index });
@@ -214,11 +218,11 @@ impl Node {
         self.deliver(message);
     }
 
-    /// Hears that the leader sends a snapshot, which is here already.
+    /// Passes a snapshot message to Raft, together with the already received snapshot.
     ///
     /// # Errors
     ///
-    /// [`ReplicaError`]: the replica must stop.
+    /// [`ReplicaError`]. The replica must then stop.
     pub(crate) fn install(
         &mut self,
         staged: Staged,
@@ -237,7 +241,8 @@ impl Node {
             );
             return Ok(());
         }
-        // On its own: two that came at once must not take each other's place.
+        // Process each snapshot in its own round, so that two concurrent snapshots cannot be
+        // confused.
         self.process(output)?;
         self.staged = Some(staged);
         self.deliver(message);
@@ -260,29 +265,30 @@ impl Node {
         }
     }
 
-    /// Another member cannot be reached at the moment.
+    /// Reports to Raft that a member is unreachable.
     pub(crate) fn unreachable(&mut self, member: u64) {
         self.raw.report_unreachable(member);
     }
 
-    /// A snapshot was sent to another member, or could not be.
+    /// Reports to Raft whether a snapshot reached a member.
     pub(crate) fn snapshot_sent(&mut self, member: u64, ok: bool) {
         let status = if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(member, status);
     }
 
-    /// The snapshot of this index cannot be read any more.
+    /// Discards the snapshot at `index` because it is corrupt.
     pub(crate) fn snapshot_rotten(&mut self, index: u64) {
         self.raw.mut_store().forget_snapshot(index);
     }
 
-    /// Begins to hand leadership over, if it leads, to the member that is furthest if to
-    /// nobody in particular; whether there is somebody.
+    /// Starts a leadership transfer to `to`, or else to the most up-to-date voter. Returns false if
+    /// this replica is not the leader or no target exists.
     pub(crate) fn transfer(&mut self, to: Option<u64>) -> bool {
         if self.raw.raft.state != StateRole::Leader {
             return false;
         }
-        // One at a time: another target would begin anew.
+        // Keep the target of a transfer in progress, because a new target would restart the
+        // transfer.
         let to =
             to.or(self.raw.raft.lead_transferee).or_else(|| self.successors().first().copied());
         if let Some(to) = to {
@@ -291,7 +297,7 @@ impl Node {
         to.is_some()
     }
 
-    /// The voters that were heard of lately, as a leader knows; who has most of the log first.
+    /// Returns the other recently active voters, with the longest log first. Empty on a follower.
     fn successors(&self) -> Vec<u64> {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
@@ -307,9 +313,11 @@ impl Node {
         others.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Whether it had better not lead, for this reason. One whose disk or origin fails hands over if
-    /// it leads: each time that it is said to another, for who is to take over may be barred
-    /// itself. One whose clock is wrong does so by `replica::policy`, which knows whose is right.
+    /// Sets or clears a reason not to lead.
+    ///
+    /// A leader with a disk or object store problem offers leadership to a different voter on each
+    /// call, because a target may itself be barred. For a skewed clock, `membership_policy` chooses
+    /// the target, because it knows which clocks are correct.
     pub(crate) fn bar(&mut self, why: Bar, barred: bool) {
         self.bars.set(why, barred);
         if !barred || why == Bar::Clock || self.raw.raft.lead_transferee.is_some() {
@@ -321,7 +329,7 @@ impl Node {
         }
     }
 
-    /// Proposes a change of the members; one at a time.
+    /// Proposes a membership change. Only one change can be in progress at a time.
     pub(crate) fn change_members(
         &mut self,
         change: &ConfChangeV2,
@@ -331,7 +339,7 @@ impl Node {
         if self.raw.raft.state != StateRole::Leader {
             return output.changes.push((ended, Err(ProposeError::NotLeader)));
         }
-        // What cannot be applied must not get into the log.
+        // Validate first, so that an inapplicable change never enters the log.
         if let Err(why) = self.check_change(change) {
             return output.changes.push((ended, Err(ProposeError::Membership(why))));
         }
@@ -363,13 +371,14 @@ impl Node {
         changed.map(drop).map_err(|error| error.to_string())
     }
 
-    /// A change is committed. What comes of it is the same everywhere, also where it is void.
+    /// Applies a committed membership change. Every replica reaches the same result, including when
+    /// the change is invalid.
     pub(super) fn change_committed(
         &mut self,
         entry: &Entry,
         output: &mut Output,
     ) -> Result<(), ReplicaError> {
-        // Those of the first version are never written.
+        // Version 1 `ConfChange` entries are never written.
         let change = match entry.get_entry_type() {
             EntryType::EntryConfChangeV2 => ConfChangeV2::parse_from_bytes(&entry.data).ok(),
             EntryType::EntryNormal | EntryType::EntryConfChange => None,
@@ -398,8 +407,9 @@ impl Node {
         Ok(())
     }
 
-    /// Who was elected in the middle of a change may find its own end in the log. Raft lets
-    /// it lead on, and panics with the next acknowledgement.
+    /// Steps down if a membership change removed this leader, which can happen to a leader elected
+    /// during the change. The Raft library would let it keep leading, and panic on the next
+    /// acknowledgement.
     fn step_down_if_out(&mut self, output: &mut Output) {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader && !raft.promotable() {
@@ -407,14 +417,14 @@ impl Node {
                 term = raft.term,
                 "this coordinator is no longer a voter, stepping down as leader"
             );
-            // As leader it says yet what is committed. As follower it would have nothing to say.
+            // Send the queued messages first, so that the followers learn the new commit index.
             output.messages.append(&mut raft.msgs);
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
     }
 
-    /// The entry at this index is applied. Raft puts an empty one in the place of a change
-    /// that it refuses because another is under way.
+    /// Completes the membership change that was proposed at `index`, if any. Raft replaces a change
+    /// with an empty entry if another change is in progress.
     pub(super) fn change_ended(
         &mut self,
         index: u64,
@@ -431,14 +441,14 @@ impl Node {
         output.changes.push((ended, answer));
     }
 
-    /// What was received for the snapshot that Raft has taken, if it has taken one.
+    /// Returns the staged data for the snapshot that Raft has accepted, if any.
     pub(super) fn staged_for(
         &mut self,
         snapshot: &Snapshot,
     ) -> Result<Option<Staged>, ReplicaError> {
         let staged = self.staged.take();
         if snapshot.is_empty() {
-            // Raft had no use for it.
+            // Raft did not need the snapshot.
             return Ok(None);
         }
         let wanted = snapshot.get_metadata();
@@ -452,7 +462,8 @@ impl Node {
         }
     }
 
-    /// The log begins with this snapshot now, durably: the state is the snapshot's.
+    /// Replaces the state with the snapshot's state. The log must already restart durably at the
+    /// snapshot's position.
     pub(super) fn go_over_to(&mut self, staged: Staged, output: &mut Output) {
         let Staged { header, state } = staged;
         tracing::info!(index = header.at.index, term = header.at.term, "snapshot.installed");
@@ -466,7 +477,8 @@ impl Node {
     }
 }
 
-/// Every field is set: most defaults are traps.
+/// Returns the Raft configuration. Every field is set explicitly, because most of the library's
+/// defaults are unsuitable.
 pub(super) fn config(replica: u64, applied: u64) -> Config {
     Config {
         id: replica,
@@ -481,9 +493,9 @@ pub(super) fn config(replica: u64, applied: u64) -> Config {
         max_election_tick: 0,
         read_only_option: ReadOnlyOption::Safe,
         skip_bcast_commit: false,
-        // raft 0.7.0 puts entries into an earlier empty append whatever that one's `prev` is,
-        // if a rejection came in between, within one round. The follower then acknowledges
-        // entries that it does not have. Seed 46 of the simulator.
+        // With batching, raft 0.7.0 may add entries to an earlier empty append regardless of its
+        // previous index, if a rejection arrived in the same round. The follower then acknowledges
+        // entries that it does not have. Simulator seed 46 reproduces this.
         batch_append: false,
         priority: 0,
         max_uncommitted_size: 32 << 20,

@@ -1,4 +1,4 @@
-//! When the image and the snapshots are brought up to date: the node's half of the keeper.
+//! Decides when the checkpointer writes a checkpoint or snapshot, and handles the results.
 
 use std::path::PathBuf;
 
@@ -11,40 +11,43 @@ use super::super::snapshot::Header;
 use super::super::wal::Position;
 use super::{Node, ReplicaError};
 
-/// When the image and the snapshots are brought up to date.
+/// Thresholds for writing checkpoints and snapshots.
 #[derive(Clone, Copy, Debug)]
 pub struct Cadence {
-    /// Entries after which the image is due.
+    /// A checkpoint is due after this many entries.
     pub checkpoint_entries: u64,
-    /// Milliseconds after which the image is due if anything changed.
+    /// A checkpoint is due this long after the first unsaved change.
     pub checkpoint_ms: u64,
-    /// Bytes of log after which a snapshot is due.
+    /// A snapshot is due after this many bytes of log.
     pub snapshot_bytes: u64,
 }
 
-/// Where the image and the snapshots stand.
+/// The state of checkpoint and snapshot scheduling.
 #[derive(Debug)]
 pub(super) struct Keeping {
     cadence: Cadence,
     keeps_image: bool,
-    /// A job is under way.
+    /// True while the checkpointer is running a job.
     busy: bool,
-    /// Entries applied since the image was written, and when the first of them was.
+    /// Number of entries applied since the last checkpoint. `since_ms` is the time of the first of
+    /// them.
     pub(super) entries: u64,
     since_ms: Option<u64>,
-    /// The image must be written as a whole. Without one: no snapshot has stood in for it yet.
+    /// True if the next checkpoint must write the whole state. Without an image, true until a
+    /// snapshot has replaced the first checkpoint.
     whole: bool,
-    /// The state was replaced while a job was under way, which is of no use then.
+    /// True if a received snapshot replaced the state during the current job, which makes the job's
+    /// result obsolete.
     replaced: bool,
-    /// Segments to remove.
+    /// Log segments waiting to be deleted.
     remove: Vec<PathBuf>,
-    /// The snapshot that the log begins with since it was received.
+    /// The position of a received snapshot that is waiting to be activated.
     adopt: Option<Position>,
-    /// Not before this, after a snapshot that failed: bytes of log.
+    /// The log size at which the next snapshot is due. A failed snapshot raises it.
     snapshot_at_bytes: u64,
-    /// Nor before this, however much it is wanted.
+    /// The earliest time for the next snapshot, even if a follower needs one.
     snapshot_at_ms: u64,
-    /// The last one failed a moment ago.
+    /// True if the last snapshot failed and its backoff has not been scheduled yet.
     failed: bool,
 }
 
@@ -52,7 +55,7 @@ pub(super) struct Keeping {
 /// thousands of rows. At this number, a checkpoint usually fits into one atomic batch.
 const CHECKPOINT_WRITES: usize = BATCH_ROWS_MAX / 2;
 
-/// How long a snapshot that failed is not tried again, milliseconds: each is all of the state.
+/// Backoff after a failed snapshot, since each attempt writes the whole state.
 const FAILED_MS: u64 = 5_000;
 
 impl Node {
@@ -61,7 +64,7 @@ impl Node {
         self.keeping.keeps_image = keeps_image;
     }
 
-    /// Whether the log wants to be sealed once there is nothing else to do.
+    /// Whether the log should be sealed when the replica is next idle.
     pub(crate) fn wants_seal(&self) -> bool {
         self.raw.store().wants_seal()
     }
@@ -70,13 +73,13 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ReplicaError::Wal`]: the replica must stop.
+    /// [`ReplicaError::Wal`]. The replica must then stop.
     pub(crate) fn seal(&mut self) -> Result<(), ReplicaError> {
         Ok(self.raw.mut_store().seal()?)
     }
 
-    /// What the keeper should do next, one thing at a time. `clock_ms` is any clock that
-    /// does not go back.
+    /// Returns the checkpointer's next job, unless a job is already running. `clock_ms` may come
+    /// from any monotonic clock.
     pub(crate) fn due(&mut self, clock_ms: u64) -> Option<Job> {
         let keeping = &mut self.keeping;
         if keeping.busy {
@@ -102,7 +105,7 @@ impl Node {
         } else if keeping.checkpoint_is_due(clock_ms, &self.state) {
             let meta = header();
             (keeping.entries, keeping.since_ms) = (0, None);
-            // Taken in any case, so that they do not pile up.
+            // Always take the pending writes, so that they do not accumulate in memory.
             let changes = self.state.take_writes();
             let (state, remembered) = (|| Box::new(self.state.clone()), self.memory.remembered());
             match (keeping.keeps_image, keeping.whole) {
@@ -111,7 +114,8 @@ impl Node {
                     Job::Checkpoint { meta, writes: Writes::Changes(changes), remembered }
                 }
                 (false, true) if may_try => Job::Snapshot { header: meta, state: state() },
-                // All of the state each time would cost a long run more than it saves the next start.
+                // Without an image, a snapshot per checkpoint would cost a long run more time than
+                // it saves at the next start.
                 (false, _) => return None,
             }
         } else {
@@ -121,26 +125,27 @@ impl Node {
         Some(job)
     }
 
-    /// Milliseconds until [`Node::due`] may have something, if time alone brings it.
+    /// Returns the milliseconds until a time-based checkpoint becomes due, if one is pending.
     pub(crate) fn due_in_ms(&self, clock_ms: u64) -> Option<u64> {
         let due = self.keeping.since_ms? + self.keeping.cadence.checkpoint_ms;
         (!self.keeping.busy).then(|| due.saturating_sub(clock_ms))
     }
 
-    /// Writes down what is remembered of the others, while the keeper does not.
+    /// Saves the records about peers directly. The checkpointer must not be writing them at the
+    /// same time.
     pub(crate) fn remember(&self) {
         if let Some(remembered) = self.memory.remembered() {
             remembered.keep();
         }
     }
 
-    /// Hears how the keeper's job ended.
+    /// Handles the result of the checkpointer's job.
     pub(crate) fn kept(&mut self, kept: Kept) {
         let replaced = std::mem::take(&mut self.keeping.replaced);
         self.keeping.busy = false;
         match kept {
             Kept::Checkpoint { done } => self.keeping.whole = !done || replaced,
-            // It is of an earlier state than the one that the log begins with now.
+            // This snapshot is older than the received snapshot at which the log now starts.
             Kept::Snapshot { .. } if replaced => (),
             Kept::Snapshot { made, covered } => {
                 let cadence = self.keeping.cadence.snapshot_bytes;
@@ -181,7 +186,7 @@ impl Keeping {
         }
     }
 
-    /// The state is now that of a snapshot from another replica.
+    /// Records that a snapshot from another replica has replaced the state.
     pub(super) const fn replaced(&mut self, at: Position) {
         self.whole = true;
         self.replaced = self.busy;
@@ -190,7 +195,7 @@ impl Keeping {
         self.snapshot_at_bytes = self.cadence.snapshot_bytes;
     }
 
-    /// Something is to be on the disk soon.
+    /// Makes a checkpoint due immediately.
     pub(super) fn hurry(&mut self) {
         self.entries = self.entries.max(self.cadence.checkpoint_entries).max(1);
     }

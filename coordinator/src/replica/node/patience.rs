@@ -1,14 +1,17 @@
-//! How long silence is borne before somebody is taken for gone.
+//! Election timing: an adaptive election timeout, and a fast election after the leader's process
+//! exits.
 //!
-//! Where the machines or their disks are busy with other things everybody is late, and who gives
-//! up too soon elects for ever: no leader lasts for long enough to commit anything. So the time of
-//! elections passes more slowly for a member that gave up others again and again, and heard of them
-//! again. Heartbeats go on as ever, so that members need not agree on it: who is more patient than
-//! others helps nobody against a leader that it hears, and who is less so learns.
+//! On overloaded machines or disks every message is late. With a short timeout, the cluster would
+//! hold elections forever, and no leader would last long enough to commit. A replica therefore
+//! lengthens its election timeout after repeatedly timing out on replicas that were in fact alive.
 //!
-//! Nothing relies on the election timeout but elections: reads ask the group each time, and
-//! leases of agents are counted by the leader, each leader anew. Only an offer of the lead ends with
-//! it, and that is bounded here.
+//! The heartbeat interval does not change, so replicas need not agree on the timeout. A replica
+//! with a long timeout does not vote against a leader that it can still hear, and a replica with a
+//! short timeout adapts in turn.
+//!
+//! Safety does not depend on the election timeout. Every read barrier checks with a quorum, and
+//! each new leader restarts the timers of agents' leases. Raft also uses the timeout to abort a
+//! leadership transfer, so this module limits transfers separately.
 
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, StateRole};
@@ -16,48 +19,49 @@ use raft::{INVALID_ID, StateRole};
 use super::bars::Stand;
 use super::{ELECTION_TICKS, HEARTBEAT_TICKS, Node, TICK_MS};
 
-/// By how much the time of elections is stretched, by how often others were given up of late: a
-/// leader is waited for between a quarter of a second and four, and at most twice as long. The first
-/// times are what the end of a leader costs, and of the next one.
+/// Multipliers for the election timeout, indexed by the number of recent false timeouts. The
+/// minimum timeout thus ranges from 0.25 to 4 seconds. The first entries are 1, because the real
+/// failure of one or two leaders causes that many timeouts.
 const STRETCHES: [u64; 8] = [1, 1, 1, 1, 2, 4, 8, 16];
 
-/// Ticks under one leader after which one of these times is forgotten: soon while leaders are not
-/// waited for longer, so that some that die one after another do not add up, …
+/// While the timeout is not stretched, one false timeout is forgotten after this long with a
+/// leader. It is short, so that occasional real leader failures do not accumulate.
 const FORGOTTEN_SOON_TICKS: u64 = 5_000 / TICK_MS;
 
-/// … and late once they are: it may go well only because they are.
+/// While the timeout is stretched, one false timeout is forgotten after this long with a leader. It
+/// is long, because the stretched timeout may be the only reason for the stability.
 const FORGOTTEN_LATE_TICKS: u64 = 30_000 / TICK_MS;
 
-/// How long who hears first that a leader's process ended waits until the others have heard it, too, and
-/// how much longer each one of these, ticks.
+/// Delay before the first candidate campaigns after the leader's process exits, so that the other
+/// replicas notice the exit too. Each further candidate waits `EXIT_STAGGER_TICKS` longer.
 const OVER_TICKS: usize = 2;
 const OVER_TURN_TICKS: usize = 3;
 
-/// How long the lead is offered to another at most, ticks: nothing is proposed meanwhile.
+/// Maximum duration of a leadership transfer, during which Raft accepts no proposals.
 const OFFER_TICKS_MAX: u64 = 1_000 / TICK_MS;
 
-/// What a member has learnt of how late the others are.
+/// The state of the adaptive election timeout.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
-    /// How often it gave others up in vain, as far as that counts.
+    /// The number of recent false timeouts.
     given_up: usize,
-    /// The tick at which it did so last.
+    /// The tick of the last timeout.
     last: u64,
-    /// Ticks under one leader since then.
+    /// Consecutive ticks with a leader since the last timeout or decay.
     led: u64,
-    /// Ticks for which the lead has been offered.
+    /// Number of ticks for which the current leadership transfer has been running.
     offered: u64,
-    /// In which term and at which tick it first asked for votes since it had a leader.
+    /// The term and tick of this replica's first campaign since it last had a leader.
     stood: Option<(u64, u64)>,
 }
 
 impl Patience {
-    /// By how much the time of elections is stretched.
+    /// Returns the current multiplier for the election timeout.
     pub(super) fn stretch(&self) -> u64 {
         STRETCHES[self.given_up.min(STRETCHES.len() - 1)]
     }
 
-    /// One tick, with a leader or without.
+    /// Advances by one tick. `led` is true if a leader is known.
     fn pass(&mut self, led: bool) {
         self.led = if led { self.led + 1 } else { 0 };
         self.stood = self.stood.filter(|_| !led);
@@ -69,7 +73,8 @@ impl Patience {
         }
     }
 
-    /// It gave others up at this tick. `vain`: they were there.
+    /// Records an election timeout at `tick`. `was_false` is true if other replicas were in fact
+    /// reachable.
     fn gave_up(&mut self, tick: u64, vain: bool) {
         (self.last, self.led) = (tick, 0);
         if vain {
@@ -79,7 +84,7 @@ impl Patience {
 }
 
 impl Node {
-    /// Time passed: one tick.
+    /// Advances the node by one tick.
     pub(crate) fn tick(&mut self) {
         self.ticks += 1;
         if self.listen() {
@@ -89,13 +94,13 @@ impl Node {
         self.remind();
         self.pass_time();
         let raft = &mut self.raw.raft;
-        // Who stands for election himself begins to count anew, and has no leader either.
+        // A candidate resets its election timer, so also check whether a leader is known.
         let leaderless = raft.leader_id == INVALID_ID || raft.election_elapsed > ELECTION_TICKS;
         let stand = self.bars.stand(leaderless);
         match if self.memory.holds_back() { Stand::HoldBack } else { stand } {
             Stand::HoldBack if raft.state != StateRole::Leader => {
-                // Patient, but not so that it would refuse others their votes: between the
-                // shortest election timeout and its own.
+                // Hold the timer above the minimum election timeout but below this replica's own.
+                // The replica then grants votes but does not campaign.
                 raft.set_randomized_election_timeout(2 * ELECTION_TICKS - 1);
                 raft.election_elapsed = raft.election_elapsed.min(ELECTION_TICKS + 1);
             }
@@ -107,7 +112,7 @@ impl Node {
         }
     }
 
-    /// Lets Raft know of the tick, or only of its heartbeats.
+    /// Passes the tick to Raft. While the timeout is stretched, most ticks only trigger heartbeats.
     fn pass_time(&mut self) {
         let raft = &mut self.raw.raft;
         let (leads, led) = (raft.state == StateRole::Leader, raft.leader_id != INVALID_ID);
@@ -132,8 +137,9 @@ impl Node {
         if !leads && self.patience.stood.is_none_or(|(stood, _)| stood != term) {
             self.patience.stood = Some((term, self.ticks));
         }
-        // Who had a leader, or was one, gave up those that it had heard until then. Who has none
-        // and hears too few needs no patience but the others.
+        // The timeout was false if other replicas sent messages since the last one. One sender is
+        // enough if a leader existed. Without a leader, a quorum must be reachable, or a longer
+        // timeout would not help.
         let others = self.heard.values().filter(|at| **at > self.patience.last).count();
         let enough = if led { 1 } else { (self.membership().voters.len() / 2).max(1) };
         let before = self.patience.stretch();
@@ -149,20 +155,22 @@ impl Node {
         }
     }
 
-    /// A member's process has ended. If it led, nobody who knows that waits for another word of it: who has
-    /// the least number stands at once, the others if that fails. They stand and vote as ever, so who is
-    /// wrong changes nothing while the others hear the leader.
+    /// Handles a report that a member's process has exited.
+    ///
+    /// If that member was the leader, the election starts early: first on the voter with the lowest
+    /// ID, then on the others in turn. The election follows the normal rules, so a false report has
+    /// no effect while the other replicas still hear from the leader.
     pub(crate) fn is_over(&mut self, member: u64) {
         let voters = self.membership().voters;
         let had_better_not = self.bars.any() || self.memory.holds_back();
         let raft = &mut self.raw.raft;
         let is_led = raft.leader_id == member && raft.state == StateRole::Follower;
-        // Said again with each attempt to reach it.
+        // The report is repeated after every failed connection attempt, so handle only the first.
         if !is_led || raft.election_elapsed >= ELECTION_TICKS {
             return;
         }
         if had_better_not {
-            // But it votes at once.
+            // This replica does not campaign, but grants votes immediately.
             raft.set_randomized_election_timeout(2 * ELECTION_TICKS - 1);
             raft.election_elapsed = ELECTION_TICKS;
             return;
@@ -173,11 +181,16 @@ impl Node {
         raft.election_elapsed = ELECTION_TICKS;
     }
 
-    /// Whether this member asks for votes itself, and the one who does so at the same time is to give way. Where letters
-    /// take long, each would else encourage the other, vote for itself, and the election be lost.
+    /// Whether this replica should ignore a pre-vote request because its own concurrent campaign
+    /// takes precedence. On a slow network, two candidates would otherwise grant each other's
+    /// pre-votes, vote for themselves, and split the election.
     ///
-    /// Attacked. To leave a request unanswered is what a network may do. *Both keep silent*: only the lesser number does.
-    /// *It cannot win*, for its log is behind: it answers. *Nor for another reason*: it answers from its second try on.
+    /// Ignoring a request is safe, because the network could also drop it. It cannot block
+    /// elections either:
+    ///
+    /// - Only the replica with the lower ID ignores the other.
+    /// - A replica whose log is behind always responds.
+    /// - A replica always responds from its second campaign on.
     pub(super) fn goes_before(&self, asks: &Message) -> bool {
         let (raft, timeout) = (&self.raw.raft, ELECTION_TICKS as u64 * self.patience.stretch());
         let is_first_try = |(term, tick)| term == raft.term && self.ticks < tick + timeout;
@@ -188,8 +201,8 @@ impl Node {
             && self.patience.stood.is_some_and(is_first_try)
     }
 
-    /// Whether it said something within the last election timeout. Raft forgets whom it
-    /// heard of whenever it counts them, so that for a moment nobody seems to be there.
+    /// Whether the member sent a message within the last election timeout. Raft's own activity
+    /// flags are unsuitable, because each quorum check resets them.
     pub(super) fn is_heard(&self, id: u64) -> bool {
         let timeout = ELECTION_TICKS as u64 * self.patience.stretch();
         self.heard.get(&id).is_some_and(|at| self.ticks <= at + timeout)
@@ -202,20 +215,24 @@ mod tests {
 
     #[test]
     fn who_gives_others_up_in_vain_becomes_patient_and_forgets_it_slowly() {
-        // Leaders that end, each after a while.
+        // Leaders fail occasionally, with stable periods in between.
         check("1 wait=250 led=6 1 wait=250 led=6 1 led=6 1 led=6 1 led=6 1 wait=250");
-        // Soon one after another, with a failed election each.
+        // Leaders fail in quick succession, each with a failed election.
         check("4 wait=500 led=31 wait=250");
         check("3 wait=250 1 wait=500 1 wait=1000 1 wait=2000 1 wait=4000 9 wait=4000");
         check("9 led=29 wait=4000 led=2 wait=2000 led=30 wait=1000 led=60 wait=250");
-        // Terms that do not last change nothing.
+        // Short terms do not reduce the timeout.
         check("9 led=20 1 led=20 1 led=20 1 wait=4000");
-        // Nobody was there.
+        // Timeouts while the other replicas are unreachable do not count.
         check("gone=9 wait=250");
     }
 
-    /// `4`: gives others up so many times in vain; `gone=4`: they were gone; `led=4`: has a leader for
-    /// so many seconds; `wait=250`: waits for one for at least so many milliseconds now.
+    /// Runs a script of space-separated steps:
+    ///
+    /// - `4`: four false timeouts
+    /// - `gone=4`: four timeouts while the other replicas are unreachable
+    /// - `led=4`: four seconds with a leader
+    /// - `wait=250`: asserts that the minimum election timeout is 250 ms
     fn check(story: &str) {
         let (mut patience, mut tick) = (Patience::default(), 0);
         for word in story.split(' ') {

@@ -1,28 +1,32 @@
-//! A member that starts hears the others before it speaks: its disk may have gone back to an
-//! earlier state, and what a disk has forgotten it cannot say itself.
+//! The startup check that detects a disk that has reverted to an earlier state.
 //!
-//! The protocol, to be attacked. One disk at a time goes back, whatever else happens.
+//! Raft assumes that a replica never forgets a vote or an acknowledged entry. A disk cannot reveal
+//! what it has lost, so a starting replica checks with its peers before it participates. The
+//! protocol assumes that only one disk reverts at a time.
 //!
-//! 1. After a start it asks the other voters, and neither votes, acknowledges nor stands for
-//!    election. Each answers with its term, the end of its log, and what it knows that the
-//!    asker had: terms in which it spoke, committed entries that it acknowledged. Both were
-//!    durable there before they were said, so that an asker that has less has lost it. It
-//!    writes its verdict down, tells the others, and stops for good.
-//! 2. It has heard enough once that is one of every majority that it can have been part of:
-//!    one of them has every entry, and knows every term, in which it took part.
-//! 3. It begins in the latest term of all, in which it gives nobody its vote, for it may have
-//!    done so before. Where somebody did not answer terms are skipped: one that nobody else
-//!    knows of may have a leader.
-//! 4. Until its log is as good as the best that it heard of, it helps nobody to lead whose log
-//!    is worse than that, and does not stand itself.
-//! 5. Who is gone is not waited for longer than [`PATIENCE_TICKS`]: then its disk is believed.
-//!    Not so where the directory is known to be a copy: then the group waits for those who
-//!    can tell, and one that lags behind what is committed has lost its place.
+//! 1. After starting, the replica queries the other voters, and does not vote, acknowledge entries
+//!    or campaign. Each peer responds with its own term and log end, and with the latest term and
+//!    committed entry that it has seen from this replica. Both were durable before this replica
+//!    sent them, so having less proves data loss. The replica then records the reason, notifies its
+//!    peers and stops permanently.
+//! 2. The responses are sufficient once they include one member of every majority that this replica
+//!    could have been part of. Those members know every entry and term in which this replica took
+//!    part.
+//! 3. The replica starts in the highest reported term, and grants no vote in that term, because it
+//!    may already have voted. If some voter did not respond, the replica skips terms, because an
+//!    unreported term may have a leader.
+//! 4. Until its log is as up to date as the best reported log, the replica does not campaign, and
+//!    does not vote for a candidate whose log is behind that one.
+//! 5. After `PEER_TIMEOUT_TICKS`, the replica stops waiting for unreachable peers and trusts its
+//!    disk. If the directory is known to be a copy, the replica waits indefinitely instead, and
+//!    stops permanently if the copy lacks committed entries.
 //!
-//! An answer names the start that asked, so that a late one tells nothing of another life.
-//! Versions that know nothing of this drop the question: both kinds of messages are Raft's own
-//! signals to itself, which it never sends. What cannot be known: a disk that goes back as a
-//! whole, while all who have what it lost are away, looks like one that did not.
+//! Each response echoes the random ID of the querying process, so a late response to an earlier
+//! process is ignored. The protocol reuses two message types that Raft uses only internally, so
+//! older versions drop the queries.
+//!
+//! One case is undetectable: a whole disk reverts while every peer that holds the lost data is
+//! offline.
 
 use std::collections::BTreeMap;
 
@@ -34,58 +38,61 @@ use super::super::membership::Membership;
 use super::super::recall::{Others, Recall, Remembered};
 use super::{ELECTION_TICKS, Node, Output, ReplicaError, TICK_MS};
 
-/// How long others are waited for who may be gone, ticks.
+/// How long to wait for peers that may be offline.
 const PATIENCE_TICKS: u64 = 2_000 / TICK_MS;
 
-/// Ticks between two questions to those who did not answer.
+/// Interval between queries to peers that have not responded.
 const ASK_TICKS: u64 = 4;
 
-/// Ticks between two complaints of one that waits.
+/// Interval between error logs while the replica waits for its peers.
 const COMPLAIN_TICKS: u64 = 60_000 / TICK_MS;
 
-/// Ticks after which it is told again who has stopped for good: a leader may have been away, and
-/// what was said may have been lost.
+/// Interval between repeated notices about permanently stopped replicas. The leader may have been
+/// offline, or the original notice may have been lost.
 const REMIND_TICKS: u64 = 5_000 / TICK_MS;
 
-/// Most terms that are skipped where somebody did not answer.
+/// Maximum number of terms that are skipped when a voter did not respond.
 const TERMS_SKIPPED_MAX: u64 = 1 << 16;
 
-/// A question; with `request_snapshot` of one whose directory was put back, with `reject` the
-/// last word of a member that stops for good, told on where `commit_term` names it.
+/// The message type of a startup query. `request_snapshot` is set if the sender's directory is a
+/// copy.
+///
+/// With `reject`, the message is instead a notice that a replica has stopped permanently: the
+/// replica in `commit_term`, or the sender if that field is 0.
 pub(super) const ASK: MessageType = MessageType::MsgCheckQuorum;
 pub(super) const ANSWER: MessageType = MessageType::MsgBeat;
 
-/// Whether the message says that its sender has stopped for good, and not another one.
+/// Whether the message announces that its own sender has stopped permanently.
 pub(crate) fn is_last_word(message: &Message) -> bool {
     message.get_msg_type() == ASK && message.reject && message.commit_term == 0
 }
 
-/// What is remembered of the others, and what was found out since the start.
+/// This replica's records about its peers, and the progress of its startup check.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
-    /// None for a replica that never has others.
+    /// `None` for a replica that never has peers.
     recall: Option<Recall>,
     others: Others,
-    /// The directory was put back, and it is not known yet whether anything is missing.
+    /// True if the directory was restored from a copy and has not been confirmed as complete.
     copied: bool,
-    /// Another one that said so of itself when it asked.
+    /// A peer whose startup query reported that its directory is a copy.
     other_copied: Option<u64>,
-    /// None once it takes part like everybody.
+    /// `None` once the check has finished and the replica participates fully.
     returning: Option<Returning>,
 }
 
-/// Term and index of the end of a log: the greater one is the better log.
+/// The term and index of a log's last entry. A greater value means a more up-to-date log.
 type End = (u64, u64);
 
 #[derive(Debug, Default)]
 struct Returning {
-    /// Names this start.
+    /// The random ID of this process.
     start: u64,
-    /// Ticks of this stage.
+    /// Ticks spent in the current phase.
     ticks: u64,
-    /// By member: its term, and its log.
+    /// The term and log end that each responding peer reported.
     heard: BTreeMap<u64, (u64, End)>,
-    /// The best log of all, once enough was heard.
+    /// The most up-to-date log end. Set once enough peers have responded.
     best: Option<End>,
 }
 
@@ -94,7 +101,8 @@ impl Memory {
         Self { recall: Some(recall), others, copied, ..Self::default() }
     }
 
-    /// Begins a life: `alone` without anybody to ask.
+    /// Starts the check, and returns whether it is needed. `alone` is true if this replica is the
+    /// only voter.
     pub(super) fn begin(&mut self, start: u64, alone: bool) -> bool {
         let returns = self.recall.is_some() && (!alone || self.copied);
         #[cfg(feature = "testkit")]
@@ -104,36 +112,39 @@ impl Memory {
         returns
     }
 
-    /// Whether it must not stand for election yet.
+    /// Whether the check still prevents this replica from campaigning.
     pub(super) const fn holds_back(&self) -> bool {
         self.returning.is_some()
     }
 
-    /// Whether the member has stopped for good.
+    /// Whether `member` has stopped permanently.
     pub(super) fn is_condemned(&self, member: u64) -> bool {
         self.others.get(&member).is_some_and(|known| known.condemned)
     }
 
-    /// Who does not vote because its directory was put back, as far as `me` knows.
+    /// Returns a replica, possibly `me`, that cannot vote because its directory was restored from a
+    /// copy.
     pub(super) fn put_back(&self, me: u64) -> Option<u64> {
         if self.copied { Some(me) } else { self.other_copied }
     }
 
-    /// Others that have stopped for good, also those that were removed since.
+    /// Returns the peers that have stopped permanently, including peers that have since been
+    /// removed.
     pub(super) fn stopped(&self) -> impl Iterator<Item = u64> {
         self.others.iter().filter(|(_, known)| known.condemned).map(|(id, _)| *id)
     }
 
-    /// Whether it must not help this candidate.
+    /// Whether this replica must refuse its vote because the candidate's log is behind the best
+    /// reported log.
     pub(super) fn refuses(&self, candidate: &Message) -> bool {
         let best = self.returning.as_ref().and_then(|returning| returning.best);
         best.is_some_and(|best| (candidate.log_term, candidate.index) < best)
     }
 
-    /// A member said something in this term, which its disk knows of.
+    /// Records the term of a peer's message. The peer stored that term durably before sending.
     pub(super) fn heard(&mut self, message: &Message) {
         self.other_copied.take_if(|other| *other == message.from);
-        // These speak of a term that is not there yet.
+        // Pre-vote messages carry a future term that the sender has not stored.
         let ahead = [MessageType::MsgRequestPreVote, MessageType::MsgRequestPreVoteResponse];
         if !ahead.contains(&message.get_msg_type()) {
             let known = self.others.entry(message.from).or_default();
@@ -141,7 +152,7 @@ impl Memory {
         }
     }
 
-    /// For the disk, once it takes part.
+    /// Returns the records to save, or `None` until the check has finished.
     pub(super) fn remembered(&self) -> Option<Remembered> {
         if self.holds_back() {
             return None;
@@ -152,7 +163,8 @@ impl Memory {
 }
 
 impl Node {
-    /// One tick of a member that started. Whether nothing else is to happen yet.
+    /// Advances the startup check by one tick. Returns true while the replica must not take part in
+    /// Raft.
     pub(super) fn listen(&mut self) -> bool {
         let Some(mut returning) = self.memory.returning.take() else { return false };
         returning.ticks += 1;
@@ -170,7 +182,7 @@ impl Node {
         }
         let given_up = returning.ticks > PATIENCE_TICKS && !self.memory.copied;
         if self.end_of_log() >= best || given_up {
-            // At once: whatever comes now is not to be taken for missing.
+            // Save at once, so that a restart does not treat later entries as missing from a copy.
             if std::mem::take(&mut self.memory.copied) {
                 self.remember();
             }
@@ -201,7 +213,7 @@ impl Node {
         (enough && !nobody) || (late && (nobody || !self.memory.copied))
     }
 
-    /// Begins to take part. The best log that it heard of.
+    /// Starts participating in Raft, and returns the most up-to-date log end that was reported.
     fn speak(&mut self, returning: &mut Returning) -> End {
         let (membership, own) = (self.membership(), self.end_of_log());
         let raft = &mut self.raw.raft;
@@ -219,7 +231,8 @@ impl Node {
         let term = raft.term.max(heard) + skipped;
         if term > raft.term {
             raft.become_follower(term, INVALID_ID);
-            // Drawn from what is known already, so that a simulation can repeat it.
+            // Derive the timeout from the process ID instead of a random number, so that
+            // simulations are reproducible.
             let drawn = returning.start % ELECTION_TICKS as u64;
             raft.set_randomized_election_timeout(ELECTION_TICKS + drawn as usize);
         }
@@ -250,8 +263,8 @@ impl Node {
         self.raw.raft.msgs.push(question);
     }
 
-    /// Whether what this member says is not heard. Who speaks to one that only listens may know
-    /// more than those that it remembers.
+    /// Whether messages from `member` must be ignored. During the check, an unknown sender is also
+    /// queried, because it may know more than the recorded voters.
     pub(super) fn is_deaf_to(&mut self, member: u64) -> bool {
         let silent = self.memory.returning.as_ref().filter(|returning| returning.best.is_none());
         let Some(returning) = silent else { return self.memory.is_condemned(member) };
@@ -261,7 +274,7 @@ impl Node {
         true
     }
 
-    /// Another member started and asks, or says that it stops for good.
+    /// Handles a peer's startup query, or a notice that a replica has stopped permanently.
     pub(super) fn asked(&mut self, question: Message) {
         let from = question.from;
         if question.reject {
@@ -293,8 +306,9 @@ impl Node {
         self.tell_of_stopped(from);
     }
 
-    /// Reminds the leader from time to time, and those whom it is about: the last word may have been that of a copy,
-    /// whose original stood still and runs on unheard. Asked once a tick.
+    /// Periodically repeats the stop notices to the leader and to the stopped replicas themselves.
+    /// A notice may have come from a copy while the original was suspended, and the original may
+    /// still be running. Call this once per tick.
     pub(super) fn remind(&mut self) {
         if !self.ticks.is_multiple_of(REMIND_TICKS) {
             return;
@@ -306,7 +320,8 @@ impl Node {
         }
     }
 
-    /// Who was away did not hear the last words of others.
+    /// Sends `to` a notice for each permanently stopped voter, in case it missed the original
+    /// notices.
     fn tell_of_stopped(&mut self, to: u64) {
         for id in self.stopped_voters() {
             let mut word = self.letter(ASK, to);
@@ -320,7 +335,8 @@ impl Node {
         self.memory.stopped().filter(|id| conf.voters().contains(*id)).collect()
     }
 
-    /// Another member says what it has, and what this one had.
+    /// Handles the response to a startup query, and fails the node if the response proves data
+    /// loss.
     pub(super) fn answered(&mut self, answer: &Message) {
         let (from, term, (_, last)) = (answer.from, self.raw.raft.term, self.end_of_log());
         let Some(returning) = &mut self.memory.returning else { return };
@@ -363,13 +379,13 @@ impl Node {
         letter
     }
 
-    /// Of what is on the disk.
+    /// Returns the end of the log on disk.
     fn end_of_log(&self) -> End {
         let last = self.raw.store().last();
         (last.term, last.index)
     }
 
-    /// A leader knows what the others acknowledged.
+    /// On the leader, records the committed entries that each peer has acknowledged.
     pub(super) fn note_acknowledged(&mut self) {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
@@ -381,20 +397,21 @@ impl Node {
         }
     }
 
-    /// Where the leader's log has something else than what is committed here.
+    /// Returns the first index at which `append` contradicts a locally committed entry.
     pub(super) fn conflict(&self, append: &Message) -> Option<u64> {
         let log = &self.raw.raft.raft_log;
         let before = (append.index, append.log_term);
         let all = append.entries.iter().map(|entry| (entry.index, entry.term));
         let differs = |(index, term): &(u64, u64)| {
-            // Zero for what is in memory no more.
+            // The term is 0 for entries that are no longer in memory.
             let own = log.term(*index).unwrap_or_default();
             *index <= log.committed && own != 0 && own != *term
         };
         std::iter::once(before).chain(all).find(differs).map(|(index, _)| index)
     }
 
-    /// Writes down that it must never go on, where that is so, and tells the others.
+    /// If `error` means data loss, records that this replica must never start again, and notifies
+    /// the other voters.
     pub(super) fn condemn(&mut self, error: &ReplicaError, output: &mut Output) {
         let (ReplicaError::Forgot { .. } | ReplicaError::Lost { .. }) = error else { return };
         let written = self.memory.recall.as_ref().map(|recall| recall.condemn(&error.to_string()));
@@ -418,7 +435,7 @@ fn known_to_have_stopped(by: u64) -> String {
     )
 }
 
-/// Everybody who has a vote in either configuration.
+/// Returns the voters of both the old and the new configuration.
 fn voters(membership: &Membership) -> impl Iterator<Item = u64> + use<> {
     let mut all = [&membership.voters[..], &membership.voters_outgoing[..]].concat();
     all.sort_unstable();
@@ -426,7 +443,8 @@ fn voters(membership: &Membership) -> impl Iterator<Item = u64> + use<> {
     all.into_iter()
 }
 
-/// Whether those who were heard are at least one of every majority that `me` can have been in.
+/// Whether the peers that responded include one member of every majority that `me` could have been
+/// part of.
 fn suffices(voters: &[u64], me: u64, heard: impl Fn(&u64) -> bool) -> bool {
     let others = voters.iter().filter(|id| **id != me);
     let enough = (voters.len() - voters.len() / 2).min(others.clone().count());

@@ -1,5 +1,5 @@
-//! The member among others: how a group is founded, who joins it, and what its leader does
-//! for it.
+//! Cluster operations of a simulated member: creating the initial cluster, joining it, and the
+//! leader's membership changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use super::super::testkit::Layout;
 use super::super::wal::{Position, Promise, Wal, WalOptions};
 use super::Member;
 
-/// Where the group's log begins: behind a snapshot that each founder has, and so not where
-/// the log of a group does that began with nothing.
+/// The position at which a simulated cluster's log starts, after a snapshot that every founding
+/// member has. It differs from the start position of a cluster that begins with an empty state.
 const GENESIS: Position = Position { index: 2, term: 1 };
 
-/// What a leader did for the group.
+/// The kind of membership action that a leader took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
     Learner,
@@ -32,7 +32,8 @@ pub enum Kept {
     HandedOver,
 }
 
-/// The group's, and a founder's own.
+/// Returns the bytes from which a founding member's identity is built: a shared cluster ID and a
+/// unique storage ID.
 const fn names(id: u64) -> [u8; 32] {
     let mut names = [7; 32];
     names[31] = id as u8;
@@ -40,12 +41,12 @@ const fn names(id: u64) -> [u8; 32] {
 }
 
 impl Member {
-    /// The state that a group of these founders begins with: it knows them. The first
-    /// one made itself known, and took the others in.
+    /// Returns the initial state of a cluster, in which `voters` are already registered. The first
+    /// voter registers itself and admits the others.
     ///
     /// # Panics
     ///
-    /// More founders than a group may have members, or not counted from one.
+    /// If `voters` exceeds the replica limit, or is not numbered consecutively from 1.
     pub fn genesis(voters: &[u64], level: u32) -> State {
         let mut state = State::default();
         for &replica in voters {
@@ -63,30 +64,30 @@ impl Member {
         state
     }
 
-    /// Names the directory of a founder.
+    /// Returns the storage ID of a founding member.
     pub fn founders_storage(id: u64) -> String {
         Identity::first(names(id)).storage_id
     }
 
-    /// What a member says of itself, whose version knows this feature level.
+    /// Builds the proposal with which a member records its address and supported feature level.
     pub fn announcement(replica: u64, storage_id: String, level: u32) -> Proposal {
         let endpoint = format!("unix:/replica-{storage_id}");
         Proposal::UpdateReplica { replica, storage_id, endpoint, level }
     }
 
-    /// How an empty directory asks to belong to the group.
+    /// Builds the proposal that admits a new member with an empty directory.
     pub fn admission(storage_id: String, level: u32) -> Proposal {
         let endpoint = format!("unix:/replica-{storage_id}");
         Proposal::AdmitReplica { storage_id, endpoint, level }
     }
 
-    /// Who an empty directory is to be.
+    /// Returns the identity for a member that joins the simulated cluster.
     pub fn joined(replica_id: u64, storage_id: String) -> Joined {
         Joined { cluster_id: Identity::first(names(0)).cluster_id, replica_id, storage_id }
     }
 
-    /// Makes the directory of a founding member, one of `voters`: what each would have if
-    /// the others had joined the first one at the very beginning.
+    /// Creates the directory of the founding member `id`, as if all `voters` had joined the cluster
+    /// at its very start.
     ///
     /// # Errors
     ///
@@ -115,13 +116,13 @@ impl Member {
         Ok(identity.store(&*layout.vfs, &layout.dir)?)
     }
 
-    /// Makes it one of the version that knows this feature level, and no later one. False: the group
-    /// is further already.
+    /// Makes the member behave like a version that supports at most this feature level. Returns
+    /// false if the cluster is already at a higher level.
     pub fn know(&mut self, level: u32) -> bool {
         self.node.set_known_level(level).is_ok()
     }
 
-    /// Proposes what a leader proposes by itself, if anything is due.
+    /// Makes the leader's own proposal, if one is due.
     pub fn propose_own(&mut self, clock: Timestamp) {
         if let Some(proposal) = self.node.own_proposal() {
             let waiting = vec![(proposal.to_bytes(), oneshot::channel().0)];
@@ -129,7 +130,7 @@ impl Member {
         }
     }
 
-    /// Proposes the next change of the group, if it leads and one is due.
+    /// Proposes the next membership change, if this member is the leader and a change is needed.
     pub fn keep_group(&mut self) -> Option<Kept> {
         let pending = self.change.as_mut().map(oneshot::Receiver::try_recv);
         if matches!(pending, Some(Err(oneshot::error::TryRecvError::Empty))) {
@@ -156,7 +157,7 @@ impl Member {
         Some(kept)
     }
 
-    /// Whether a voter could leave now without force, as a leader tells who asks for it.
+    /// Whether this member is the leader and would let `replica` be removed without `--force`.
     pub fn may_leave(&self, replica: u64) -> bool {
         let status = self.node.status();
         let Some(leader) = status.standing.leader.filter(|_| status.standing.leads) else {
@@ -165,17 +166,17 @@ impl Member {
         may_leave(&as_seen(leader, status, self.node.state(), &BTreeSet::new()), replica)
     }
 
-    /// Whether it takes part, with a log as good as any that it heard of.
+    /// Whether the member has finished its startup check and participates fully.
     pub fn is_back(&self) -> bool {
         self.node.is_back()
     }
 
-    /// Who is in the group, as far as it knows.
+    /// Returns the membership that this member has applied.
     pub fn membership(&self) -> Membership {
         self.node.membership()
     }
 
-    /// Index of the last entry in its log.
+    /// Returns the index of the last entry in the member's log.
     pub fn last_index(&mut self) -> u64 {
         self.node.raw().raft.raft_log.last_index()
     }

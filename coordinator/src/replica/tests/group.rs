@@ -1,4 +1,5 @@
-//! Several replicas, their messages carried from one to the other in memory.
+//! Tests clusters of several replicas with an in-memory transport: failover, membership changes and
+//! snapshot transfer.
 
 mod old_disk;
 
@@ -18,7 +19,7 @@ use tokio::task::JoinSet;
 use super::{options, register};
 use crate::replica::{Joined, ProposeError, Replica, ReplicaThread, Shipped, Started};
 
-/// Longest wait for anything, and between two looks.
+/// Timeout for every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
 
@@ -63,7 +64,7 @@ async fn the_last_one_of_a_group_leads_also_after_a_restart() {
     let (mut group, first) = Group::found(root.path());
     register(&first, "one").await;
     group.become_three(root.path()).await;
-    // In the image it is one of three.
+    // After this restart, the replica's image records three voters.
     group.stop(1).await;
     group.start(1, &dir, None);
     group.hand_over_to(1).await;
@@ -106,7 +107,7 @@ async fn one_that_fell_behind_takes_the_snapshot_also_after_a_restart() {
     group.start(2, &dir, Some(joined));
     group.knows(2, "last").await;
     assert_eq!(group.replica(2).view().chain(), first.view().chain());
-    // Its disk does not become another replica.
+    // The directory cannot be reused under another replica ID.
     group.stop(2).await;
     let other = options_of(&dir, Some(group.joined(3)));
     assert!(Replica::start(other).is_err());
@@ -133,7 +134,7 @@ async fn a_snapshot_that_is_cut_off_comes_again_and_leaves_nothing_behind() {
         let left = std::fs::read_dir(dir.join("snapshots")).unwrap();
         left.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<Vec<_>>()
     };
-    // What was received counts a moment after it is applied.
+    // A received snapshot gets its final name shortly after it is applied.
     let mut looks = tokio::time::interval(LOOK_PERIOD);
     let settled = async {
         while left().iter().any(|name| !name.ends_with(".snap")) {
@@ -157,7 +158,7 @@ async fn a_snapshot_that_rotted_is_made_anew_for_who_needs_it() {
     }
     group.start(2, &root.path().join("2"), Some(group.joined(2)));
     group.knows(2, "agent-299").await;
-    // From now on nothing happens for which another would be made.
+    // Corrupt the snapshots. No later write triggers a new snapshot by itself.
     for snapshot in std::fs::read_dir(root.path().join("1/snapshots")).unwrap() {
         let path = snapshot.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
@@ -171,10 +172,10 @@ async fn a_snapshot_that_rotted_is_made_anew_for_who_needs_it() {
     group.stop_all().await;
 }
 
-/// Replicas by id, and who carries their messages.
+/// A test cluster: the replicas by ID, and the tasks that deliver their messages.
 #[derive(Default)]
 struct Group {
-    /// So many snapshots are still to be cut off on their way.
+    /// The number of upcoming snapshot transfers to truncate.
     cuts: Arc<AtomicUsize>,
     members: Arc<Mutex<BTreeMap<u64, Replica>>>,
     threads: BTreeMap<u64, ReplicaThread>,
@@ -182,7 +183,7 @@ struct Group {
 }
 
 impl Group {
-    /// One that is alone, and knows of nobody.
+    /// Creates a cluster with a single replica.
     fn found(root: &Path) -> (Self, Replica) {
         let mut group = Self::default();
         group.start(1, &root.join("1"), None);
@@ -190,7 +191,7 @@ impl Group {
         (group, first)
     }
 
-    /// Two more join the first one, which has registered the agent `one`.
+    /// Adds two more voters. The first replica must already have registered the agent `one`.
     async fn become_three(&mut self, root: &Path) {
         let first = self.replica(1);
         for id in [2, 3] {
@@ -199,7 +200,7 @@ impl Group {
             first.change_membership(add_learner(id)).await.unwrap();
             self.knows(id, "one").await;
         }
-        // Both at once: never two voters.
+        // Promote both at once, so that the cluster never has exactly two voters.
         first.change_membership(make_voters(&[2, 3])).await.unwrap();
         first.change_membership(ConfChangeV2::default()).await.unwrap();
         for id in [1, 2, 3] {
@@ -237,7 +238,7 @@ impl Group {
         changes.wait_for(|_| replica.view().agent_by_name(agent).is_some()).await.unwrap();
     }
 
-    /// The one of `ids` that all of them follow.
+    /// Waits until one of `ids` is the leader, and returns its ID.
     async fn leader_of(&self, ids: &[u64]) -> u64 {
         let mut standing = self.replica(ids[0]).standing();
         loop {
@@ -248,7 +249,7 @@ impl Group {
             if decided.await.unwrap().leads {
                 return leader;
             }
-            // What it sends may be heard before what it says of itself.
+            // A leader's messages can arrive before its own status is published.
             tokio::select! {
                 changed = standing.changed() => changed.unwrap(),
                 changed = its.changed() => changed.unwrap(),
@@ -256,8 +257,8 @@ impl Group {
         }
     }
 
-    /// Has this one of three lead. It does not take the lead where the machine stands still for
-    /// a moment, and is offered it again.
+    /// Makes `id` the leader of a three-replica cluster. The transfer is retried, because it can
+    /// time out on a busy machine.
     async fn hand_over_to(&self, id: u64) {
         let hand_over = async {
             loop {
@@ -344,7 +345,7 @@ fn make_voters(ids: &[u64]) -> ConfChangeV2 {
 
 fn change(ids: &[u64], kind: ConfChangeType) -> ConfChangeV2 {
     let mut all = ConfChangeV2::default();
-    // Of one change it is a simple one, of several a joint one that is ended by the empty one.
+    // One ID makes a simple change. Several IDs make a joint change, which an empty change ends.
     all.set_transition(match ids {
         [_] => ConfChangeTransition::Auto,
         _ => ConfChangeTransition::Explicit,

@@ -1,5 +1,5 @@
-//! A group on disks that lose power, over a network that loses, delays and reorders:
-//! what was acknowledged stays, and all replicas agree. Deterministic for a seed.
+//! A seeded simulation of a cluster whose disks lose power and whose network drops, delays and
+//! reorders messages. Acknowledged proposals must survive, and all replicas must agree.
 
 mod full;
 mod leaving;
@@ -43,7 +43,7 @@ fn what_was_acknowledged_survives_power_cuts_of_any_members() {
         seen.leaders += story.leaders.len();
         seen.failures += story.seen.failures;
     }
-    // The faults that this is about did happen.
+    // Check that the simulation actually exercised the faults.
     assert!(seen.acknowledged > 500 && seen.cuts > 300, "{seen:?}");
     assert!(seen.failures > 10, "{seen:?}");
     assert!(seen.snapshots > 50 && seen.leaders > 150, "{seen:?}");
@@ -65,12 +65,12 @@ struct Member {
     fs: SimFs,
     store: MemStore,
     live: Option<(Node, Keeper)>,
-    /// What the keeper is at.
+    /// The checkpointer's current job.
     job: Option<Job>,
-    /// Failures of the disk that it survived, or stopped for.
+    /// The number of disk errors already accounted for.
     failures: u64,
     waiting: Vec<(String, Answer)>,
-    /// The members by what it had applied, as others could last see.
+    /// The applied index and membership at the end of the member's last round.
     group: Option<(u64, Membership)>,
 }
 
@@ -82,9 +82,9 @@ struct Story {
     network: Vec<Message>,
     acknowledged: BTreeSet<String>,
     proposed: u64,
-    /// Chain by index: the same for all.
+    /// The hash chain at each index, which must be the same on all members.
     chains: BTreeMap<u64, [u8; 32]>,
-    /// Leader by term: one only.
+    /// The leader of each term, which must be unique.
     leaders: BTreeMap<u64, u64>,
     calm: bool,
     seen: Seen,
@@ -141,7 +141,7 @@ impl Story {
         }
     }
 
-    /// Power and network are fine from here on: the group recovers and agrees.
+    /// Stops injecting faults, and checks that the cluster recovers and converges.
     fn settle(&mut self) {
         self.calm = true;
         for id in 1..=4 {
@@ -231,7 +231,7 @@ impl Story {
         }
     }
 
-    /// The way of a snapshot: read, written, synced, checked, staged, installed.
+    /// Transfers and installs a snapshot through the same steps as in production.
     fn ship(&mut self, message: &Message) -> bool {
         let wanted = message.get_snapshot().get_metadata();
         let at = Position { index: wanted.index, term: wanted.term };
@@ -270,7 +270,7 @@ impl Story {
         self.hear(id);
     }
 
-    /// Now one joins, now one gets a vote or loses it.
+    /// Proposes a random membership change.
     fn change(&mut self, id: u64) {
         let one = 1 + self.dice.below(4);
         let two = 1 + self.dice.below(4);
@@ -292,7 +292,7 @@ impl Story {
         }
     }
 
-    /// The change, or where the last one is half done, the end of that.
+    /// Proposes `change`, or leaves the joint configuration if one is in effect.
     fn propose_change(&mut self, id: u64, change: ConfChangeV2) {
         let (ended, _) = oneshot::channel();
         self.with(id, |node, output| {
@@ -306,7 +306,7 @@ impl Story {
         let clock_ms = self.clock_ms;
         let Some(member) = self.members.get_mut(&id) else { return };
         let Some((node, keeper)) = &mut member.live else { return };
-        // It takes its time, and much may happen before it is done.
+        // A job spans two calls, so that other events can occur while it runs.
         match member.job.take() {
             Some(job) => node.kept(keeper.run(job)),
             None => member.job = node.due(clock_ms),
@@ -356,7 +356,7 @@ impl Story {
                 self.with(id, |_, _| ());
                 self.check_group(id, before);
             }
-            // The power went while it started, or a sync failed.
+            // The power failed during startup, or a sync failed.
             Err(_) if member.fs.is_off() || member.fs.failures() > member.failures => {
                 member.failures = member.fs.failures();
             }
@@ -364,8 +364,9 @@ impl Story {
         }
     }
 
-    /// Entries may have to be applied again once the group says that they are committed, but
-    /// not a change of the members: who is needed for that may have left by it.
+    /// Checks that a restart did not lose an applied membership change. Normal entries can be
+    /// applied again once the cluster confirms them, but confirming a membership change may need
+    /// members that the change removed.
     fn check_group(&self, id: u64, before: Option<(u64, Membership)>) {
         let now = self.members[&id].group.as_ref();
         let (Some((was_applied, was)), Some((applied, is))) = (before, now) else { return };
@@ -373,7 +374,7 @@ impl Story {
         assert!(known, "seed {seed}: {id} forgot {was:?} at {was_applied}; it knows {is:?}");
     }
 
-    /// Lets a live member do something, and everything that follows from it.
+    /// Runs an action on a live member, processes the results, and checks the invariants.
     fn with<T>(&mut self, id: u64, run: impl FnOnce(&mut Node, &mut Output) -> T) -> Option<T> {
         self.with_failing(id, |node, output| Ok(run(node, output)))
     }
@@ -397,12 +398,12 @@ impl Story {
             assert!(excused, "seed {}: {id} stops: {error:?}", self.seed);
             self.seen.failures += usize::from(failed);
             member.failures = member.fs.failures();
-            // Nobody hears of what it did in its last round.
+            // The output of the failed round is discarded.
             (member.live, member.job) = (None, None);
             member.waiting.clear();
             return None;
         }
-        // What it survived excuses nothing later.
+        // A disk error that the member survived must not excuse a later failure.
         member.failures = member.fs.failures();
         for (waiter, answer) in output.answers {
             let _ = waiter.send(answer);
@@ -412,7 +413,7 @@ impl Story {
         let mut group = status.membership;
         let votes = group.votes(id) || group.voters_outgoing.contains(&id);
         assert!(!status.standing.leads || votes, "seed {}: {id} leads {group:?}", self.seed);
-        // In no order.
+        // Sort the lists, because Raft's order is arbitrary.
         group.voters.sort_unstable();
         group.voters_outgoing.sort_unstable();
         member.group = Some((status.applied, group));
@@ -439,7 +440,7 @@ impl Story {
     }
 }
 
-/// A change that goes through a joint membership, which stays until another one ends it.
+/// Builds a joint-configuration change, which stays in effect until an empty change ends it.
 fn changes(all: &[(u64, ConfChangeType)]) -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
     change.set_transition(ConfChangeTransition::Explicit);

@@ -1,4 +1,4 @@
-//! Snapshots that rot on the disk.
+//! Tests how pruning and startup handle corrupt or unreadable snapshots.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use crate::replica::snapshot::{self, Header};
 use crate::replica::vfs::{RealFs, Vfs as _};
 use crate::replica::wal::{Position, Promise, Recovered};
 
-/// The log is cut up to the older of two snapshots, so that has to be whole.
+/// The log is truncated up to the older of the two kept snapshots, so that snapshot must be intact.
 #[test]
 fn a_snapshot_that_rotted_is_not_what_the_log_reaches_back_to() {
     let fs = disk();
@@ -31,7 +31,7 @@ fn a_snapshot_that_rotted_is_not_what_the_log_reaches_back_to() {
     assert_eq!(kept(&fs), [13]);
 }
 
-/// It may be whole: the log is not cut up to it now, and it stays.
+/// An unreadable snapshot may be intact. It is kept, but the log is not truncated up to it.
 #[test]
 fn a_snapshot_that_cannot_be_read_now_is_not_removed() {
     let dir = tempfile::tempdir().unwrap();
@@ -39,15 +39,15 @@ fn a_snapshot_that_cannot_be_read_now_is_not_removed() {
     let (membership, chain) = (Membership::single(1), state.chain());
     let header = Header { at: at(9), membership, chain, hashed_by: 1 };
     snapshot::write(&RealFs, dir.path(), &header, &state).unwrap();
-    // Opened, and then refused: as by a disk that fails.
+    // A directory can be opened but not read, which imitates a failing disk.
     let unreadable = dir.path().join(format!("{:016}-{:08}.snap", 5, 1));
     std::fs::create_dir(&unreadable).unwrap();
     assert_eq!(snapshot::prune(&RealFs, dir.path(), at(9)).unwrap(), None);
     assert!(unreadable.exists());
 }
 
-/// The founder's log begins where nothing was yet. Another's begins there by mistake only,
-/// and alone it would be a second group of the same name.
+/// Only the first replica may start from an empty state at the genesis position. Any other replica
+/// would become a second cluster with the same ID.
 #[test]
 fn only_the_founder_goes_back_to_the_beginning() {
     let fs = disk();

@@ -1,5 +1,5 @@
-//! A group whose members hear each other late, as on machines that are busy with other things:
-//! somebody leads all the same. And where nobody is late, a leader that dies is replaced as soon as ever.
+//! Tests election timing. A cluster with delayed messages must keep a leader, and a cluster without
+//! delays must replace a failed leader quickly.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -20,14 +20,16 @@ const SECOND: u64 = 1_000 / TICK_MS;
 
 #[test]
 fn a_group_that_is_always_late_keeps_a_leader_all_the_same() {
-    // One way, milliseconds; and how long nothing may be committed then, seconds.
+    // Arguments: the one-way delay in milliseconds, and the longest allowed time without a commit
+    // in seconds.
     check(0..=0, 1);
     check(50..=100, 2);
     check(200..=700, 12);
     check(500..=1_000, 20);
 }
 
-/// After half a minute in which the members learn how late they are, for a minute.
+/// Lets the members adapt for 30 seconds, and then measures the longest time without a commit over
+/// one minute.
 fn check(late_ms: RangeInclusive<u64>, seconds_max: u64) {
     let mut longest = 0;
     for seed in 1..=SEEDS {
@@ -64,7 +66,7 @@ fn leaders_that_die_one_after_another_are_replaced_as_soon_as_the_first() {
     waits.sort_unstable();
     let (half, most) = (waits[waits.len() / 2], waits[waits.len() - 1]);
     println!("another led after {} ms, {} ms at most", half * TICK_MS, most * TICK_MS);
-    // One election; and two more, where two stood at once.
+    // The median is one election. Split votes may add up to two more.
     let election = 2 * ELECTION_TICKS as u64;
     assert!(half <= election && most <= 3 * election, "{waits:?}");
 }
@@ -83,7 +85,7 @@ fn a_leader_whose_process_ends_is_replaced_at_once_and_one_that_is_only_said_to_
             group.run(SECOND);
             assert_eq!(group.leader(), Some(leader), "seed {seed}");
         }
-        // Both hear it, one a moment later.
+        // Both followers learn of the exit, one tick apart.
         group.members.get_mut(&leader).expect("it is there").stands = true;
         let begun = group.now;
         for other in others {
@@ -102,7 +104,7 @@ fn a_leader_whose_process_ends_is_replaced_at_once_and_one_that_is_only_said_to_
 
 #[test]
 fn a_slow_network_has_no_election_in_vain() {
-    // One way, milliseconds: as between zones, regions and continents.
+    // One-way delays in milliseconds, typical of links between zones, regions and continents.
     for late_ms in [0..=25, 25..=50, 50..=100] {
         let (mut waits, mut terms) = (Vec::new(), Vec::new());
         for seed in 1..=5 * SEEDS {
@@ -110,13 +112,15 @@ fn a_slow_network_has_no_election_in_vain() {
             group.run(5 * SECOND);
             let (leader, term) = (group.leader().expect("somebody leads"), group.term());
             let others = Vec::from_iter(MEMBERS.into_iter().filter(|id| *id != leader));
-            // Something on the way refuses the connections of one, then of the other.
+            // False exit reports reach each follower in turn, as when a middlebox refuses
+            // connections.
             for wrong in others.iter().cycle().take(6) {
                 group.with(*wrong, |member| member.is_over(leader));
                 group.run(SECOND);
             }
             assert_eq!(group.term(), term, "seed {seed}, {late_ms:?} ms late");
-            // Now it is true, and they hear it behind its last letters, with each attempt to reach it.
+            // The leader now really exits. After its last messages arrive, each connection attempt
+            // reports the exit.
             group.members.get_mut(&leader).expect("it is there").stands = true;
             let begun = group.now;
             group.run(late_ms.end() / TICK_MS);
@@ -143,7 +147,7 @@ fn who_had_better_not_lead_does_not_begin_to_when_the_leader_s_process_ends() {
         group.with(others[0], |member| member.bar_disk(true));
         group.members.get_mut(&leader).expect("it is there").stands = true;
         let begun = group.now;
-        // They hear it with each attempt to reach it.
+        // Each connection attempt reports the exit again.
         while group.leader().is_none() {
             others.iter().for_each(|other| group.with(*other, |member| member.is_over(leader)));
             group.tick();
@@ -158,20 +162,20 @@ struct Group {
     dice: Dice,
     late_ticks: RangeInclusive<u64>,
     members: BTreeMap<u64, One>,
-    /// By when they arrive and in which order they were sent: from whom.
+    /// Messages in transit with their senders, keyed by arrival tick and send order.
     letters: BTreeMap<(u64, u64), (u64, Letter)>,
     sent: u64,
-    /// The last entry that anybody applied, and since when.
+    /// The highest applied index on any member, and the tick at which it was reached.
     applied: (u64, u64),
-    /// Longest time without one, ticks.
+    /// The longest time without a newly applied entry, in ticks.
     pause: u64,
 }
 
 struct One {
     member: Member,
-    /// Its process is stopped.
+    /// True while the member's process is suspended.
     stands: bool,
-    /// By receiver: when the last letter arrives, for they do not overtake each other.
+    /// The arrival tick of the last message to each recipient, so that messages stay in order.
     last: BTreeMap<u64, u64>,
 }
 
@@ -211,14 +215,14 @@ impl Group {
         (0..ticks).for_each(|_| self.tick());
     }
 
-    /// Who leads the latest term, of those that run.
+    /// Returns the running member that leads in the highest term.
     fn leader(&self) -> Option<u64> {
         let running = self.members.iter().filter(|(_, one)| !one.stands);
         let leaders = running.filter_map(|(id, one)| Some((one.member.leads()?, *id)));
         leaders.max().map(|(_, id)| id)
     }
 
-    /// The latest that anybody knows of.
+    /// Returns the highest term on any member.
     fn term(&self) -> u64 {
         self.members.values().map(|one| one.member.standing().0).max().unwrap_or_default()
     }
@@ -229,7 +233,7 @@ impl Group {
             let now = self.now;
             self.with(id, |member| {
                 member.tick();
-                // Somebody always wants something.
+                // Keep a steady load of proposals.
                 if now.is_multiple_of(4) && member.leads().is_some() {
                     let said = Member::announcement(
                         id,
@@ -258,7 +262,7 @@ impl Group {
         self.pause = self.pause.max(self.now - self.applied.1);
     }
 
-    /// Lets a member that runs do something, and takes what it sends.
+    /// Runs an action on a running member, and queues the messages that it sends.
     fn with(&mut self, id: u64, run: impl FnOnce(&mut Member)) {
         let Some(one) = self.members.get_mut(&id).filter(|one| !one.stands) else { return };
         run(&mut one.member);

@@ -1,5 +1,6 @@
-//! Bytes that earlier versions wrote: entries, frames of the log, image, snapshot, backup and
-//! `node.json`. Proposals and rows are in `steading-core`.
+//! Tests that bytes written by earlier versions can still be read: log entries and frames, the
+//! state image, snapshots, backups and `node.json`. The fixtures for proposals and rows are in
+//! `steading-core`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -87,7 +88,7 @@ fn log(corpus: &mut Corpus) {
     });
 }
 
-/// What is written by other means than an encoding of its own.
+/// Adapts a value with its own file format to the `Encode` and `Decode` traits.
 #[derive(Debug, PartialEq)]
 struct Stored<T>(T);
 
@@ -226,14 +227,15 @@ impl File for (Manifest, State) {
     }
 }
 
-/// A disk with this file.
+/// Returns a simulated disk that contains one file.
 fn disk(path: &str, bytes: &[u8]) -> SimFs {
     let fs = SimFs::new();
     fs.create(&PathBuf::from(path)).unwrap().write_at(0, bytes).unwrap();
     fs
 }
 
-/// A state of two rows, from bytes: what is computed may change.
+/// Returns a state with two rows. It is built from fixed bytes, because the output of `apply` may
+/// change.
 fn state() -> State {
     let meta = "2b060708090909090909090909090909090909090909090909090909090909090909090905\
                 0102030405010b";

@@ -1,53 +1,54 @@
-//! One write of the log: a checksummed frame of records.
+//! The on-disk format of one log write: a checksummed frame of records.
 //!
 //! ```text
-//!  0  mark   u32   four bytes of the log's id, never zero
-//!  4  crc    u32   CRC-32C of the log's id and everything below, the padding too
-//!  8  len    u32   bytes of payload
-//! 12  kind   u32   1; anything else is a later format
-//! 16  seq    u64   counted from 1, without gaps
-//! 24  synced u64   the frame up to which all was on the disk when this was written
-//! 32  payload, zeros up to a multiple of 8
+//! 00  mark   u32   four bytes of the log's ID, never zero
+//! 04  crc    u32   CRC-32C of the log's ID and all later bytes, including padding
+//! 08  len    u32   payload length in bytes
+//! 12  kind   u32   1; any other value is a later format
+//! 16  seq    u64   sequence number, from 1 without gaps
+//! 24  synced u64   last frame that was synced when this frame was written
+//! 32  payload, padded with zeros to a multiple of 8
 //! ```
-//! All little-endian. The log's id is random and goes into the checksum, so that
-//! neither another log's frames nor bytes that a client chose pass for a frame.
+//!
+//! All integers are little-endian. The log's random ID is part of the checksum, so neither another
+//! log's frames nor bytes chosen by a client can pass as a frame.
 
 use bytes::Bytes;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader, encode_bytes};
 
-/// Bytes before the payload.
+/// Size of a frame's header, in bytes.
 pub(crate) const HEADER: usize = 32;
 
-/// Frames begin at multiples of this, bytes.
+/// Alignment of frames, in bytes.
 pub(crate) const ALIGN: usize = 8;
 
-/// The one format there is. An intact frame of another one is refused, never wiped.
+/// The only frame format. An intact frame of another format causes an error and is never erased.
 pub(crate) const KIND: u32 = 1;
 
-/// The last kind of entry: 0 normal, 1 and 2 changes of membership.
+/// The highest entry kind. Kind 0 is a normal entry, and kinds 1 and 2 are membership changes.
 pub(crate) const ENTRY_KIND_MAX: u8 = 2;
 
-/// Names a log; random, from the replica's `node.json`.
+/// A random ID of a log, derived from the replica's `node.json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogId(pub [u8; 16]);
 
 impl LogId {
-    /// Where frames begin, bytes 0 to 4.
+    /// Returns the marker in the first four bytes of every frame.
     fn mark(self) -> u32 {
         let [a, b, c, d, ..] = self.0;
-        // Zero is what an unused segment holds.
+        // The marker must not be zero, because unused segment space is zero-filled.
         u32::from_le_bytes([a, b, c, d | 1])
     }
 }
 
-/// An index of the log and the term of what is there.
+/// A log index and the term of the entry at that index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     pub index: u64,
     pub term: u64,
 }
 
-/// What Raft must not forget besides entries.
+/// Raft's hard state: the data besides entries that must survive a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Promise {
     pub term: u64,
@@ -55,33 +56,34 @@ pub struct Promise {
     pub commit: u64,
 }
 
-/// What a frame holds.
+/// One record in a frame's payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// First of a segment: where the log stands.
+    /// The first record of each segment, with the log's position and hard state at that point.
     Segment { number: u64, size: u64, last: Position, promise: Promise },
-    /// The entry behind the last one.
+    /// The next log entry.
     Entry { at: Position, kind: u8, context: Bytes, data: Bytes },
-    /// What was promised, from here on.
+    /// A new hard state.
     Promise(Promise),
-    /// What follows this position is void: another leader says otherwise.
+    /// Discards the entries after this position, because they conflict with a new leader's log.
     Cut(Position),
-    /// Everything before is void; the log goes on behind this position (a snapshot's).
+    /// Discards all earlier entries. The log continues after this position, which is that of a
+    /// snapshot.
     Restart(Position),
 }
 
-/// A frame that was read.
+/// A verified frame that borrows its payload.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Frame<'a> {
     pub kind: u32,
     pub seq: u64,
     pub synced: u64,
     pub payload: &'a [u8],
-    /// Bytes of the whole frame.
+    /// The frame's total size, including the header and padding.
     pub size: usize,
 }
 
-/// Appends a frame to `out`, which must end where a frame may begin.
+/// Appends a frame to `out`, whose length must be aligned.
 pub(crate) fn write(
     out: &mut Vec<u8>,
     id: LogId,
@@ -96,7 +98,7 @@ pub(crate) fn write(
     out.resize(start + size_of(len), 0);
     let frame = &mut out[start..];
     frame[0..4].copy_from_slice(&id.mark().to_le_bytes());
-    // The caller splits writes far below 4 GiB.
+    // The cast is safe, because callers split writes far below 4 GiB.
     frame[8..12].copy_from_slice(&(len as u32).to_le_bytes());
     frame[12..16].copy_from_slice(&KIND.to_le_bytes());
     frame[16..24].copy_from_slice(&seq.to_le_bytes());
@@ -105,12 +107,12 @@ pub(crate) fn write(
     frame[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Bytes of a frame with `payload` bytes of payload.
+/// Returns the total size of a frame whose payload has `payload` bytes.
 pub(crate) const fn size_of(payload: usize) -> usize {
     HEADER + payload.next_multiple_of(ALIGN)
 }
 
-/// Reads the frame that begins with `bytes`, if one does.
+/// Parses the frame at the start of `bytes`. Returns `None` if no intact frame starts there.
 pub(crate) fn read(id: LogId, bytes: &[u8]) -> Option<Frame<'_>> {
     let word = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..at + 4)?.first_chunk()?));
     let long = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..at + 8)?.first_chunk()?));
@@ -132,7 +134,7 @@ pub(crate) fn read(id: LogId, bytes: &[u8]) -> Option<Frame<'_>> {
     })
 }
 
-/// The highest `synced` of any frame in `bytes`, wherever it begins.
+/// Scans `bytes` for intact frames at any aligned offset, and returns their highest `synced` value.
 pub(crate) fn highest_synced(id: LogId, bytes: &[u8]) -> Option<u64> {
     let mark = id.mark().to_le_bytes();
     let mut highest = None;
@@ -155,16 +157,16 @@ pub(crate) fn highest_synced(id: LogId, bytes: &[u8]) -> Option<u64> {
     highest
 }
 
-/// How much is compared with zeros at once, bytes.
+/// Number of bytes that are compared with zeros at once.
 const BLOCK: usize = 4096;
 
-/// Whether all bytes are zero. By comparison of blocks, which is fast in every build.
+/// Whether all bytes are zero. Comparing whole blocks is fast even in unoptimized builds.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; BLOCK] = [0; BLOCK];
     bytes.chunks(BLOCK).all(|block| *block == ZEROS[..block.len()])
 }
 
-/// How many bytes there are up to the last one that is not zero.
+/// Returns the length of `bytes` without its trailing zeros.
 pub(crate) fn used(bytes: &[u8]) -> usize {
     let mut end = bytes.len();
     while end > 0 {
@@ -273,11 +275,11 @@ impl Decode for Record {
     }
 }
 
-/// The records of a payload.
+/// Decodes the records of a payload.
 ///
 /// # Errors
 ///
-/// Any [`DecodeError`]; never for a payload that [`write`] made.
+/// [`DecodeError`], which never occurs for a payload that this module encoded.
 pub(crate) fn records(payload: &[u8]) -> Result<Vec<Record>, DecodeError> {
     let mut reader = Reader::new(payload);
     let mut records = Vec::new();

@@ -1,31 +1,32 @@
-//! The log of record: entries and promises, durable before anybody hears of them.
+//! The write-ahead log. Raft's entries and hard state are durable here before they are
+//! acknowledged.
 //!
-//! The protocol, to be attacked:
+//! # Protocol
 //!
-//! 1. The log is a row of frames with sequence numbers 1, 2, 3…, in segment files
-//!    that are zero-filled and synced, with their names, before their first frame.
-//! 2. A write is one frame (a large one several), then one fdatasync, then the
-//!    acknowledgement. `synced` in a frame is the last sequence number that an
-//!    fdatasync had covered, *successfully*, when the frame was made.
-//! 3. A segment is synced before the first frame of the next one is written, and
-//!    that first frame repeats where the log stands, so that older segments can go.
-//! 4. Reading stops at the first sequence number `k` without an intact frame. If any
-//!    intact frame anywhere behind it says `synced >= k`, then `k` was on the disk
-//!    and is no more: corruption, and the replica refuses. Otherwise `k` was never
-//!    synced, hence never acknowledged: a torn tail.
-//! 5. Frames behind a torn tail may be intact (pages reach the disk in any order).
-//!    None was acknowledged. Before anything is written they are overwritten with
-//!    zeros and that is synced, so that none can come back as the successor of
-//!    a frame that is written later. A cut in the middle leaves a torn tail again:
-//!    zeros make no frame intact, and they remove only frames that prove nothing.
-//! 6. Intact frames that nothing proves synced (the process was killed, or an
-//!    fdatasync failed and left the pages clean) are written again, byte for byte,
-//!    and synced with the zeros. From then on they count as synced.
-//! 7. The last frame of a log that fell idle is followed by an empty one, so that
-//!    damage to the last acknowledged write is corruption too, and not a torn tail.
-//! 8. After any error of a write or a sync the log is dead: nothing is tried again.
-//! 9. Segments are removed oldest first, the directory synced after each, so that
-//!    what is left is always a row without gaps.
+//! 1. The log is a sequence of frames numbered 1, 2, 3 and so on, stored in segment files. Each
+//!    segment is zero-filled and synced, along with its directory entry, before its first frame is
+//!    written.
+//! 2. A write is one frame (several if it is large), then one `fdatasync`, then the
+//!    acknowledgement. A frame's `synced` field is the last sequence number that a *successful*
+//!    `fdatasync` had covered when the frame was written.
+//! 3. A segment is synced before the first frame of the next segment is written. That frame repeats
+//!    the log's position and hard state, so older segments can be deleted.
+//! 4. Reading stops at the first sequence number `k` that has no intact frame. If any later intact
+//!    frame has `synced >= k`, frame `k` was once on the disk: the log is corrupt, and the replica
+//!    refuses to start. Otherwise frame `k` was never synced or acknowledged, and is a torn tail.
+//! 5. Frames after a torn tail may be intact, because pages reach the disk in any order, but none
+//!    was acknowledged. Recovery overwrites them with zeros and syncs before any new write, so that
+//!    they cannot reappear as successors of a later frame. A power failure during this step leaves
+//!    a torn tail again, because zeros never form an intact frame and erase only frames that prove
+//!    nothing.
+//! 6. Some intact frames may not be proven synced, because the process was killed or a failed
+//!    `fdatasync` left the pages clean. Recovery rewrites them byte for byte and syncs them
+//!    together with the zeros. They then count as synced.
+//! 7. When the log becomes idle, it is sealed with an extra frame that has no entries. Damage to
+//!    the last acknowledged write is then detected as corruption instead of a torn tail.
+//! 8. After any failed write or sync, the log is unusable. Nothing is retried.
+//! 9. Segments are deleted oldest first, with a directory sync after each, so the remaining
+//!    segments never have a gap.
 
 pub(super) mod frame;
 mod recover;
@@ -46,17 +47,19 @@ pub use recover::Recovered;
 use super::vfs::{Vfs, VfsFile};
 use segment::{Next, path_of};
 
-/// Payload of one frame before it is split, bytes. One entry more may fit in.
+/// The payload size at which a write is split into another frame. The last entry of a frame may
+/// exceed it.
 pub const FRAME_BYTES: usize = 1 << 20;
 
-/// Smallest segment, bytes: a first frame and some more.
+/// Minimum segment size, which fits the first frame and a few more.
 pub const SEGMENT_BYTES_MIN: u64 = 1 << 10;
 
-/// Most that a log's first segment has, bytes; each next one twice as much. A new coordinator writes it whole before
-/// it serves, and many never need more.
+/// Maximum size of a log's first segment. Each later segment doubles, up to the configured size.
+/// The first is small because a new coordinator must zero-fill it before serving, and many logs
+/// never need more.
 const SEGMENT_BYTES_FIRST: u64 = 4 << 20;
 
-/// Why the log cannot be used.
+/// An error that makes the log unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     #[error(transparent)]
@@ -83,54 +86,56 @@ pub enum WalError {
     Missing { dir: PathBuf, what: &'static str },
 }
 
-/// How a log is laid out.
+/// The location and layout of a log.
 #[derive(Clone, Debug)]
 pub struct WalOptions {
     pub dir: PathBuf,
     pub id: LogId,
-    /// Size that segment files grow to, bytes. A frame that does not fit makes a larger one.
+    /// The size that segment files grow to. A frame that is too large for this size gets a larger
+    /// segment.
     pub segment_bytes: u64,
-    /// Payload of one frame before it is split, bytes.
+    /// The payload size at which a write is split into another frame.
     pub frame_bytes: usize,
-    /// Whether the next segment is made ahead in a thread of its own. Not in the
-    /// simulator, which has one thread.
+    /// Whether a background thread preallocates the next segment. The single-threaded simulator
+    /// disables this.
     pub background: bool,
 }
 
 impl WalOptions {
-    /// Size of the segment with this number, from 1; bytes.
+    /// Returns the size in bytes of segment `number`, counted from 1.
     fn bytes_of(&self, number: u64) -> u64 {
         let grown = SEGMENT_BYTES_FIRST << number.saturating_sub(1).min(32);
         self.segment_bytes.min(grown).max(SEGMENT_BYTES_MIN)
     }
 }
 
-/// The log, open for appending.
+/// A write-ahead log that is open for appending.
 #[derive(Debug)]
 pub struct Wal {
     vfs: Arc<dyn Vfs>,
     options: WalOptions,
-    /// The segment that is written to.
+    /// The number of the active segment.
     number: u64,
     file: Box<dyn VfsFile>,
     size: u64,
-    /// Where the next frame goes.
+    /// The offset of the next frame in the active segment.
     at: u64,
-    /// Sequence number of the last frame, and of the last one that was synced.
+    /// The sequence number of the last frame. `synced` is that of the last synced frame.
     seq: u64,
     synced: u64,
-    /// Whether a later frame says that the last write was synced.
+    /// True if a later frame records that the last write was synced.
     sealed: bool,
     last: Position,
     promise: Promise,
-    /// Every segment, oldest first, with where the log stood when it began.
+    /// The number and starting log position of every segment, oldest first.
     segments: VecDeque<(u64, Position)>,
     next: Next,
     buffer: Vec<u8>,
 }
 
 impl Wal {
-    /// Makes a log that begins behind `base`, and nothing else in its directory.
+    /// Creates an empty log whose first entry will follow `base`. The directory must hold no other
+    /// log.
     ///
     /// # Errors
     ///
@@ -166,11 +171,12 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Writes the records, in this order and with all before them, and syncs them if `sync`.
+    /// Appends the records in order. With `sync`, they and all earlier records are durable on
+    /// return.
     ///
     /// # Errors
     ///
-    /// [`WalError::Io`], after which the log must not be used any more.
+    /// [`WalError::Io`], after which the log must not be used.
     pub fn append(&mut self, records: &[Record], sync: bool) -> Result<(), WalError> {
         let mut from = 0;
         while from < records.len() {
@@ -190,11 +196,11 @@ impl Wal {
         if sync { self.sync() } else { Ok(()) }
     }
 
-    /// Makes everything written durable.
+    /// Makes all written records durable.
     ///
     /// # Errors
     ///
-    /// [`WalError::Io`], after which the log must not be used any more.
+    /// [`WalError::Io`], after which the log must not be used.
     pub fn sync(&mut self) -> Result<(), WalError> {
         if self.synced == self.seq {
             return Ok(());
@@ -206,21 +212,22 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether the last write would pass for a torn tail if it were damaged now.
+    /// Whether the last write is unsealed, so that corruption in it would be mistaken for a torn
+    /// tail.
     pub const fn wants_seal(&self) -> bool {
         !self.sealed
     }
 
-    /// What the next frame says that was promised, if it says nothing else.
+    /// Sets the hard state that the next seal or segment header records.
     pub const fn promise(&mut self, promise: Promise) {
         self.promise = promise;
     }
 
-    /// Follows the last write with a frame that says that it was synced.
+    /// Appends a frame that proves that the last write was synced.
     ///
     /// # Errors
     ///
-    /// [`WalError::Io`], after which the log must not be used any more.
+    /// [`WalError::Io`], after which the log must not be used.
     pub fn seal(&mut self) -> Result<(), WalError> {
         if self.sealed {
             return Ok(());
@@ -235,8 +242,8 @@ impl Wal {
         Ok(())
     }
 
-    /// The segments without which the log still begins at or before `index`, oldest
-    /// first. They count as gone; [`remove_segments`] removes them.
+    /// Detaches the old segments that hold no entry after `index`, and returns their paths, oldest
+    /// first. Pass the paths to [`remove_segments`].
     pub fn cut(&mut self, index: u64) -> Vec<PathBuf> {
         let mut gone = Vec::new();
         while self.segments.get(1).is_some_and(|(_, base)| base.index <= index) {
@@ -247,12 +254,13 @@ impl Wal {
         gone
     }
 
-    /// Where the oldest segment begins.
+    /// Returns the log position at which the oldest segment starts.
     pub fn base(&self) -> Position {
         self.segments.front().map_or(self.last, |(_, base)| *base)
     }
 
-    /// Encodes a frame into the buffer, going over to the next segment where it does not fit.
+    /// Encodes a frame into the buffer, first switching to the next segment if the frame does not
+    /// fit.
     fn frame(&mut self, payload: &[u8]) -> Result<(), WalError> {
         let size = frame::size_of(payload.len()) as u64;
         if self.at + size > self.size {
@@ -279,7 +287,7 @@ impl Wal {
         });
     }
 
-    /// Writes what the buffer holds.
+    /// Writes the buffer to the active segment.
     fn flush(&mut self) -> Result<(), WalError> {
         self.file.write_at(self.at, &self.buffer).map_err(|source| self.failed("write", source))?;
         self.at += self.buffer.len() as u64;
@@ -290,7 +298,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Goes over to the next segment, which has room for a frame of `size` bytes.
+    /// Switches to a new segment that has space for a frame of `size` bytes.
     fn rotate(&mut self, size: u64) -> Result<(), WalError> {
         self.sync()?;
         let number = self.number + 1;
@@ -322,17 +330,18 @@ impl Wal {
 }
 
 impl Drop for Wal {
-    /// Nobody may find a segment half made by a thread of an earlier owner.
+    /// Waits for the preallocation thread, so that the log's next owner never finds a segment that
+    /// is still being written.
     fn drop(&mut self) {
         std::mem::take(&mut self.next).finish();
     }
 }
 
-/// Removes what [`Wal::cut`] named.
+/// Deletes the segments that [`Wal::cut`] returned.
 ///
 /// # Errors
 ///
-/// [`WalError::Io`]. What is left is removed by a later cut.
+/// [`WalError::Io`]. A later truncation deletes the remaining segments.
 pub fn remove_segments(vfs: &dyn Vfs, paths: &[PathBuf]) -> Result<(), WalError> {
     for path in paths {
         if_there(vfs.remove(path)).map_err(io_error("remove", path))?;
@@ -343,7 +352,7 @@ pub fn remove_segments(vfs: &dyn Vfs, paths: &[PathBuf]) -> Result<(), WalError>
     Ok(())
 }
 
-/// Whether a segment was written to after it was made, whatever log it is of.
+/// Whether a segment contains data after its first frame. This works for a segment of any log.
 pub fn holds_more_than_its_first_frame(bytes: &[u8]) -> bool {
     let len = bytes
         .get(8..12)

@@ -1,4 +1,5 @@
-//! Opening a log that is there: what it holds, and whether what is missing may be.
+//! Opens an existing log. Reads its records, distinguishes a torn tail from corruption, and repairs
+//! a torn tail.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -11,28 +12,29 @@ use super::frame::{self, ALIGN, Position, Promise, Record};
 use super::segment::{Next, number_of, path_of, zero};
 use super::{SEGMENT_BYTES_MIN, Wal, WalError, WalOptions};
 
-/// How much of a segment is read at once, bytes.
+/// Size of each read from a segment file.
 const READ_BYTES: usize = 32 << 10;
 
-/// What a log held.
+/// The content of a log at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// The log begins behind this.
+    /// The position just before the first entry.
     pub base: Position,
-    /// The entries behind `base`, without gaps.
+    /// The entries after `base`, without gaps.
     pub entries: Vec<Record>,
     pub promise: Promise,
-    /// Whether something unfinished was found at the end and wiped.
+    /// True if a torn tail was found and erased.
     pub torn: bool,
 }
 
-/// A segment as it was read.
+/// A segment file and its content.
 struct Segment {
     number: u64,
     file: Box<dyn VfsFile>,
-    /// Most of a segment is zeros, which take no memory as long as nobody touches them.
+    /// The whole content. The zero-filled part uses no physical memory, because its pages are never
+    /// written.
     bytes: Vec<u8>,
-    /// Behind so many of them all are zeros.
+    /// The length of `bytes` without trailing zeros.
     used: usize,
 }
 
@@ -55,33 +57,34 @@ impl Segment {
     }
 }
 
-/// How far reading came.
+/// The state of a scan through the log's frames.
 struct Reading {
     recovered: Recovered,
     segments: VecDeque<(u64, Position)>,
     last: Position,
     seq: u64,
-    /// The highest frame that another one says was synced.
+    /// The highest sequence number that a later frame records as synced.
     proven: u64,
-    /// Position in `files` of the segment with the last intact frame, and where that ends.
+    /// The index in `files` of the segment with the last intact frame. `end` is the offset at which
+    /// that frame ends.
     active: usize,
     end: usize,
-    /// Where the first frame in the active segment begins that nothing proves synced.
+    /// The offset in the active segment of the first frame that is not proven synced.
     unproven: usize,
 }
 
 impl Wal {
-    /// Opens the log, wipes what was never synced, and makes sure of the rest.
+    /// Opens the log, erases a torn tail, and makes all remaining frames durable.
     ///
     /// # Errors
     ///
-    /// [`WalError::Missing`], [`WalError::Damaged`] and [`WalError::Inconsistent`]: the
-    /// log is not what was written, and was left as it is. [`WalError::Io`].
+    /// [`WalError::Missing`], [`WalError::Damaged`] or [`WalError::Inconsistent`] if the log is
+    /// corrupt, in which case it is left unchanged. Otherwise [`WalError::Io`].
     pub fn open(vfs: Arc<dyn Vfs>, options: WalOptions) -> Result<(Self, Recovered), WalError> {
         let mut files = read_segments(&*vfs, &options)?;
         let reading = read(&options, &files)?;
         let (at, size) = settle(&*vfs, &options, &mut files, &reading)?;
-        // What follows the active segment is at most one that was made ahead.
+        // At most one preallocated segment follows the active segment.
         let next = match files.split_off(reading.active + 1).pop() {
             Some(next) => Next::Ready(next.file, next.bytes.len() as u64),
             None => Next::None,
@@ -127,7 +130,7 @@ fn read_segments(vfs: &dyn Vfs, options: &WalOptions) -> Result<Vec<Segment>, Wa
     Ok(files)
 }
 
-/// Follows the frames as far as they are intact, and judges what stops them.
+/// Reads all intact frames in sequence, and then checks that the remainder is not corruption.
 fn read(options: &WalOptions, files: &[Segment]) -> Result<Reading, WalError> {
     let id = options.id;
     let Some(oldest) = files.first() else {
@@ -179,7 +182,7 @@ fn read(options: &WalOptions, files: &[Segment]) -> Result<Reading, WalError> {
 }
 
 impl Reading {
-    /// Takes in the records of the next frame.
+    /// Applies the records of the next frame.
     fn frame(
         &mut self,
         options: &WalOptions,
@@ -239,8 +242,8 @@ impl Reading {
                 }
                 match after.index.checked_sub(self.recovered.base.index) {
                     Some(kept) => entries.truncate(kept as usize),
-                    // The segments before went, and with them what this goes back to: the
-                    // oldest one left began with entries that are void.
+                    // The truncation point is in a deleted segment, so all entries read so far are
+                    // discarded.
                     None => {
                         entries.clear();
                         self.recovered.base = after;
@@ -256,7 +259,7 @@ impl Reading {
         Ok(())
     }
 
-    /// Refuses if anything behind the last intact frame proves that more was on the disk.
+    /// Fails if a frame after the last intact frame proves that more frames were once on the disk.
     fn judge(&mut self, options: &WalOptions, files: &[Segment]) -> Result<(), WalError> {
         for (position, segment) in files.iter().enumerate().skip(self.active) {
             let from = if position == self.active { self.end } else { 0 };
@@ -275,9 +278,9 @@ impl Reading {
     }
 }
 
-/// Wipes what lies behind the last intact frame, writes again what nothing proves
-/// synced, removes segments that hold nothing, and syncs all of it. Answers where
-/// the next frame goes, and the size of that segment.
+/// Repairs the end of the log. Erases the torn tail, rewrites frames that are not proven synced,
+/// deletes unused segments, and syncs. Returns the offset of the next frame and the active
+/// segment's size.
 fn settle(
     vfs: &dyn Vfs,
     options: &WalOptions,
@@ -285,12 +288,12 @@ fn settle(
     reading: &Reading,
 ) -> Result<(u64, u64), WalError> {
     let keep = reading.active + 1;
-    // One segment of zeros was made ahead; anything else is made again when needed.
+    // Keep one fully preallocated segment. Any other segment is re-created when needed.
     let reusable = files.get(keep).is_some_and(|next| {
         next.bytes.len() as u64 >= options.segment_bytes.max(SEGMENT_BYTES_MIN) && next.used == 0
     });
     let kept = keep + usize::from(reusable);
-    // The newest first, each on its own: a cut in between must not leave a gap.
+    // Delete the newest first and sync after each, so that a power failure cannot leave a gap.
     while files.len() > kept {
         if let Some(segment) = files.pop() {
             let path = path_of(&options.dir, segment.number);
@@ -299,7 +302,7 @@ fn settle(
         }
     }
     if reusable && let Some(next) = files.last_mut() {
-        // It may have been written by a process that was killed before its sync.
+        // The process that preallocated the segment may have been killed before syncing it.
         let path = path_of(&options.dir, next.number);
         next.file.sync_all().map_err(io_error("sync", &path))?;
         vfs.sync_dir(&options.dir).map_err(io_error("sync", &options.dir))?;
@@ -318,7 +321,7 @@ fn settle(
         zero(&mut **file, end as u64, used as u64).map_err(io_error("write", &path))?;
     }
     if reading.unproven < end || used > end {
-        // As for any frame: its place was on the disk before it.
+        // `fdatasync` is enough, because the segment's blocks were allocated durably beforehand.
         file.sync_data().map_err(io_error("sync", &path))?;
     }
     Ok((end as u64, size as u64))

@@ -1,4 +1,4 @@
-//! Segment files: their names, and making the next one before it is needed.
+//! Names segment files, and preallocates the next segment before it is needed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,14 +9,15 @@ use steading_base::io_error;
 use super::super::vfs::{Vfs, VfsFile};
 use super::{WalError, WalOptions};
 
-/// How much is zeroed with one write, bytes. Linux may keep that as one page (a large folio), which each later
-/// entry dirties as a whole: its sync takes longer, and all of it is counted as written.
+/// Size of each write that zero-fills a segment. Linux may cache a write as one large folio, which
+/// every later entry then dirties as a whole. Larger writes would therefore slow down syncs and
+/// inflate the bytes counted as written.
 const ZERO_WRITE_BYTES: usize = 64 << 10;
 
-/// A segment's file and size.
+/// A preallocated segment's file and size.
 pub(super) type Made = (Box<dyn VfsFile>, u64);
 
-/// The segment after the one that is written to.
+/// The preallocation state of the segment after the active one.
 #[derive(Debug, Default)]
 pub(super) enum Next {
     #[default]
@@ -30,11 +31,11 @@ impl Next {
         matches!(self, Self::None)
     }
 
-    /// Starts making segment `number`.
+    /// Starts preallocating segment `number`.
     ///
     /// # Errors
     ///
-    /// [`WalError::Io`], when not in the background.
+    /// [`WalError::Io`], only if `options.background` is false.
     pub(super) fn begin(
         vfs: &Arc<dyn Vfs>,
         options: &WalOptions,
@@ -44,14 +45,15 @@ impl Next {
         if options.background {
             let (vfs, dir) = (Arc::clone(vfs), options.dir.clone());
             let make = move || Ok((prepare(&*vfs, &dir, number, size)?, size));
-            // Without a thread it is made when it is needed.
+            // If no thread can be started, the segment is created when it is needed.
             let thread = std::thread::Builder::new().name("log-segment".into()).spawn(make);
             return Ok(thread.map_or(Self::None, Self::Making));
         }
         Ok(Self::Ready(prepare(&**vfs, &options.dir, number, size)?, size))
     }
 
-    /// Waits until it is made. One that could not be made ahead is made again by the caller.
+    /// Waits for the preallocation. Returns `None` if it failed or never started, and the caller
+    /// must then create the segment.
     pub(super) fn finish(self) -> Option<Made> {
         match self {
             Self::None => None,
@@ -67,12 +69,12 @@ impl Next {
     }
 }
 
-/// The file of segment `number`.
+/// Returns the path of segment `number`.
 pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016}.seg"))
 }
 
-/// The number in a segment's file name.
+/// Parses the number from a segment's file name.
 pub(super) fn number_of(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg")?;
     if digits.len() != 16 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -81,8 +83,8 @@ pub(super) fn number_of(name: &str) -> Option<u64> {
     digits.parse().ok()
 }
 
-/// Makes a segment of zeros, durable with its name. Zeros are written, not only
-/// allocated: fdatasync on written blocks has no metadata to sync.
+/// Durably creates a zero-filled segment. The zeros are written instead of only allocated, so that
+/// later `fdatasync` calls have no metadata to sync.
 ///
 /// # Errors
 ///
@@ -96,7 +98,7 @@ pub(super) fn prepare(
     let path = path_of(dir, number);
     let mut file = vfs.create(&path).map_err(io_error("make", &path))?;
     if let Err(error) = zero(&mut *file, 0, size) {
-        // It would keep all the room that there is.
+        // Delete the partial file, which would otherwise occupy all remaining disk space.
         let _ = vfs.remove(&path);
         return Err(io_error("write", &path)(error).into());
     }
@@ -105,7 +107,7 @@ pub(super) fn prepare(
     Ok(file)
 }
 
-/// Writes zeros from `from` to `to`.
+/// Writes zeros to the byte range `from..to`.
 pub(super) fn zero(file: &mut dyn VfsFile, from: u64, to: u64) -> std::io::Result<()> {
     let zeros = vec![0; ZERO_WRITE_BYTES.min(to.saturating_sub(from) as usize)];
     let mut at = from;

@@ -1,5 +1,5 @@
-//! The log on a simulated disk, where the crash is chosen instead of drawn. What is
-//! drawn is in `protocol-tests`: power cuts, bit flips and fuzz.
+//! Tests the write-ahead log on a simulated disk with specific crashes and corruptions. Randomized
+//! power failures, bit flips and fuzzing are in `protocol-tests`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -82,12 +82,13 @@ fn a_frame_of_a_torn_tail_does_not_come_back_behind_a_later_write() {
     let to = wal.at as usize;
     wal.append(&[entry(3, 1, b"kept-kept")], false).unwrap();
     drop(wal);
-    // The power went: of the two the first did not reach the disk, the second did.
+    // Simulate a power failure in which the second unsynced write reached the disk but the first
+    // did not.
     fs.damage(&segment(1), |bytes| bytes[from..to].fill(0));
     let (mut wal, found) = Wal::open(Arc::new(fs.clone()), options()).unwrap();
     assert_eq!(texts(&found), ["acknowledged"]);
     assert!(found.torn);
-    // Ends at the very byte where the stale frame with the next number began.
+    // The new frame ends exactly where the stale frame with the next sequence number began.
     wal.append(&[entry(2, 1, b"new--new-")], true).unwrap();
     assert_eq!(wal.at as usize, to);
     assert_eq!(texts(&reopen(&fs, wal)), ["acknowledged", "new--new-"]);
@@ -187,7 +188,7 @@ fn zeros_in_a_large_segment_hide_neither_entries_nor_damage() {
         let found = open().unwrap();
         assert_eq!((found.entries == written, found.torn), (true, is_torn));
     }
-    // The second, far behind, says that the first was on the disk.
+    // The second frame, beyond the zeroed range, proves that the first frame was synced.
     fs.damage(&segment(1), |bytes| bytes[first..first + 70_000].fill(0));
     assert!(matches!(open(), Err(WalError::Damaged { .. })));
 }

@@ -1,4 +1,4 @@
-//! What `stead agent` is told.
+//! Options for starting an agent with `stead agent`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -136,7 +136,8 @@ pub struct Agent {
     ///
     /// PATTERN is `*`, `OWNER/*` or `OWNER/REPO`. SOURCE is a Git URL or a directory, and can
     /// contain `{owner}` and `{repo}`. The first matching pattern applies.
-    // Not flattened: clap takes an agent that holds another group for one that is not there.
+    // These fields repeat `Actions` instead of flattening it. `Agent` is itself an optional
+    // flattened group, and clap treats such a group as absent if it contains another group.
     #[arg(long = "actions", value_name = "PATTERN=SOURCE")]
     pub sources: Vec<ActionSource>,
     /// Node.js binary for JavaScript actions [default: the first Node.js 20 or later on PATH]
@@ -145,8 +146,10 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// With what the environment says where the command line says nothing. Clap must not read
-    /// it: to it, who has these variables and says `stead agent drain` has begun to serve.
+    /// Fills in unset options from environment variables.
+    ///
+    /// clap's `env` attribute cannot do this. If the variables were set, clap would parse
+    /// `stead agent drain` as a command that starts an agent.
     #[must_use]
     pub fn with_environment(mut self, variable: impl Fn(&str) -> Option<String>) -> Self {
         let or = |said: Option<String>, name| said.or_else(|| variable(name));
@@ -175,7 +178,7 @@ pub enum Foreign {
     Also,
 }
 
-// Where actions come from, and what runs them.
+// Options for fetching and running third-party actions.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Actions {
     /// Where to fetch third-party actions from (repeatable)

@@ -1,4 +1,4 @@
-//! How a coordinator serves.
+//! Options for `stead coordinator`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::LogFormat;
 
-/// Said beside a line for a new coordinator.
+/// Note that is printed together with the command line for starting an additional coordinator.
 pub const ALIKE: &str = "note: also pass the same --config, --issuer, --pools, --backup-store and \
      --http options as on the other coordinators, because only the current leader's settings take \
      effect";

@@ -1,11 +1,11 @@
-//! What is said about agents.
+//! Options for `stead agents` and for the subcommands of `stead agent`, such as `drain`.
 
 use clap::{Args, Subcommand};
 
 use super::{Agent, Farm};
 use crate::examples::examples;
 
-// `stead agent`: serving, or one of the verbs.
+// `stead agent` takes either a subcommand or the options for starting an agent.
 #[derive(Args, Debug)]
 pub struct AgentOf {
     #[command(subcommand)]

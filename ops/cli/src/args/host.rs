@@ -1,8 +1,9 @@
-//! What `stead run` is told of this machine.
+//! Options of `stead run` that configure how jobs run on this machine.
 
 use clap::Args;
 
-// Kept in the state for `stead retry`, so that nothing secret belongs here.
+// These options are saved in the state directory for `stead retry`, so they must not contain
+// secrets.
 #[derive(Args, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Host {
     /// Maximum number of jobs to run at once [default: the number of CPU cores plus one]

@@ -1,4 +1,4 @@
-//! The words of who is who: tokens, certificates, the deny-list.
+//! Options for `stead login`, `stead token`, `stead deny` and `stead allow`.
 
 use std::path::PathBuf;
 

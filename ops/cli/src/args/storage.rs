@@ -1,4 +1,4 @@
-//! The words of what outlives a coordinator: backup, restore, recovery.
+//! Options for `stead backup`, `stead restore` and `stead recover`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,7 @@
-//! Brings a forge's own runner to the farm, as a tree: agents link its files, and need not unpack it for each job.
+//! Uploads a forge's official runner to the farm.
+//!
+//! The runner is stored unpacked, as a CAS tree, so that agents can link its files instead of
+//! unpacking an archive for each job.
 
 use std::fs;
 use std::io::Read as _;
@@ -16,7 +19,8 @@ use steading_proto::v1;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
-/// What a runner that was used has written beside itself: its key, and what its jobs left.
+/// Selects all files except the credentials, logs and job workspaces that a previously used runner
+/// has written to its directory.
 const NOT_TAKEN: [&str; 6] = ["**", "!.runner*", "!.credentials*", "!.env", "!_work", "!_diag"];
 
 pub(super) async fn upload(
@@ -40,7 +44,8 @@ pub(super) async fn upload(
     Ok(v1::ForgeRunner { root_digest: root.to_string(), version, since_ms: 0 })
 }
 
-/// Blocks.
+/// Unpacks or copies the runner into a new blob store under `scratch`, and returns the store and
+/// the tree's digest. Performs blocking I/O.
 fn take(forge: Forge, file: &Path, scratch: &Path) -> anyhow::Result<(Store, Digest)> {
     let files = scratch.join("files");
     fs::create_dir(&files)?;

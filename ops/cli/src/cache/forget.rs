@@ -1,4 +1,5 @@
-//! `stead cache forget`.
+//! `stead cache forget`: removes a project's step results, build tool entries or `actions/cache`
+//! entries.
 
 use clap::{ArgGroup, Args};
 use steading_proto::v1;

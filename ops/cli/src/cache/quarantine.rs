@@ -1,4 +1,5 @@
-//! `stead cache quarantine`: what an agent wrote is not believed, and what was made from it is listed.
+//! `stead cache quarantine`: makes the farm ignore the cache entries that an agent wrote, and lists
+//! the runs that may be affected.
 
 use clap::Args;
 use serde_json::json;
@@ -16,7 +17,7 @@ use crate::services::Pipelines;
 use crate::text::{clean, count, date, row, since_ms};
 use crate::{fleet, follow, out};
 
-/// Runs asked for at once.
+/// Number of runs per list request.
 const PAGE_SIZE: u32 = 1_000;
 
 #[derive(Args, Debug)]
@@ -41,20 +42,20 @@ pub struct Quarantine {
     farm: Farm,
 }
 
-/// A run of which something is in doubt.
+/// A run with a job that ran on the quarantined agent or may have used that agent's cache entries.
 struct Affected {
     run: v1::Run,
-    /// The names of its jobs, each with why.
+    /// The name of each affected job, and the reason why the job is affected.
     jobs: Vec<(String, String)>,
-    /// All of them: later jobs may have built on the earlier ones.
+    /// All artifacts of the run, because later jobs may have used the output of an affected job.
     artifacts: Vec<String>,
 }
 
-/// Does what the verb says.
+/// Sets, lifts or lists quarantines.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm refuses, or does not answer.
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn run(args: &Quarantine) -> Result<(), Failure> {
     let reach = Reach::from(context::require(&args.farm)?);
     let coordinators = &reach.coordinators;
@@ -141,7 +142,8 @@ fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Looks through the runs that had not ended by then, the newest first.
+/// Finds the affected runs, newest first. Skips runs that finished before the quarantine period
+/// began.
 async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, Failure> {
     let (mut affected, mut page_token) = (Vec::new(), String::new());
     let is_later = |finished_ms: u64| finished_ms == 0 || finished_ms >= of.since_ms;
@@ -152,7 +154,7 @@ async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, F
         for run in page.runs.iter().filter(|run| is_later(run.finished_ms)) {
             let id = RunId::from_counter(run.run_id);
             let run = match reach.run(id).await {
-                // Retired meanwhile.
+                // Retention has deleted the run since it was listed.
                 Err(Failure::Usage(_)) => continue,
                 run => run?,
             };
@@ -173,7 +175,7 @@ async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, F
     }
 }
 
-/// Why what the job's last attempt made is in doubt, if it is.
+/// Returns the reason why the job's last attempt is affected by the quarantine, if it is affected.
 async fn doubt(reach: &Reach, run: &v1::Run, job: &v1::Job, of: &v1::Quarantine) -> Option<String> {
     if job.agent == of.agent {
         return Some(format!("ran on `{}`", of.agent));
@@ -189,7 +191,7 @@ async fn doubt(reach: &Reach, run: &v1::Run, job: &v1::Job, of: &v1::Quarantine)
     };
     match result.steps.iter().find(is_its) {
         Some(step) => Some(format!("step `{}` used a result cached by this agent", step.name)),
-        // An agent of an earlier version does not say.
+        // Older agents do not record which agent wrote a cache entry.
         None if result.steps.iter().any(|step| step.cached && step.hit.is_none()) => unknown(),
         None => None,
     }

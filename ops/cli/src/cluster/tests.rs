@@ -1,3 +1,5 @@
+//! Tests for the output of `stead cluster status` and `stead cluster add`.
+
 use super::*;
 
 #[test]
@@ -27,7 +29,7 @@ fn a_coordinator_that_was_replaced_at_its_place_is_shown_to_programs_only() {
     status.members[3].endpoint = endpoint.clone();
     assert_eq!(as_text(&status).matches(&endpoint).count(), 1, "{}", as_text(&status));
     assert_eq!(as_json(&status).matches(&endpoint).count(), 2);
-    // As long as it is about to leave, it counts.
+    // A member that is still leaving the cluster remains in the table.
     status.members[2].role = Role::Voter.into();
     let text = as_text(&status);
     assert_eq!(text.matches(&endpoint).count(), 2);

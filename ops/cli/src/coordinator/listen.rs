@@ -1,4 +1,4 @@
-//! Where a coordinator listens.
+//! Parses and binds the `--listen` addresses of a coordinator.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,17 +11,18 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 
 use crate::exit::Failure;
 
-/// Who may connect to the socket: whoever may write to it.
+/// Permissions of the Unix socket. Connecting requires write permission, so only the owner and
+/// group can connect.
 const SOCKET_MODE: u32 = 0o660;
 
-/// A bound listener.
+/// A bound socket and the kind of connection that it serves.
 pub(super) enum Listener {
     Unix(UnixListener),
     Tcp(TcpListener),
     Tls(TcpListener),
 }
 
-/// Binds the address; says as which endpoint others reach it.
+/// Binds the address, and returns the endpoint that clients can use together with the listener.
 pub(super) async fn bind(address: &Address) -> Result<(String, Listener), Failure> {
     let (listener, wanted) = match address {
         Address::Unix(path) => {
@@ -42,7 +43,7 @@ pub(super) async fn bind(address: &Address) -> Result<(String, Listener), Failur
     })
 }
 
-/// Listens on a socket; one that nobody listens on any more is replaced.
+/// Binds a Unix socket, replacing a stale socket on which no process is listening.
 async fn bind_unix(path: &Path) -> Result<UnixListener, Failure> {
     if path.exists() {
         if UnixStream::connect(path).await.is_ok() {
@@ -51,7 +52,8 @@ async fn bind_unix(path: &Path) -> Result<UnixListener, Failure> {
                 path.display()
             )));
         }
-        // What a killed process left. A file that is no socket stays: then bind says so.
+        // Delete a socket left by a killed process. Any other kind of file is kept, and `bind` then
+        // fails.
         let socket = std::fs::symlink_metadata(path)
             .is_ok_and(|meta| std::os::unix::fs::FileTypeExt::is_socket(&meta.file_type()));
         if socket {
@@ -66,12 +68,12 @@ async fn bind_unix(path: &Path) -> Result<UnixListener, Failure> {
     Ok(listener)
 }
 
-/// Where a coordinator may listen: without mTLS on this machine only.
+/// A validated listen address. Addresses without mTLS are restricted to this machine.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Address {
     Unix(PathBuf),
     Loopback(SocketAddr),
-    /// `HOST:PORT`, mTLS.
+    /// `HOST:PORT`, served with mTLS.
     Tls(String),
 }
 

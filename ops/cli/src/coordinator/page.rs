@@ -1,4 +1,4 @@
-//! Where a coordinator serves its page.
+//! Binds the listener for the coordinator's web UI (`--http`).
 
 use anyhow::Context as _;
 use steading_coordinator::HttpCertificate;
@@ -10,11 +10,11 @@ use crate::exit::Failure;
 pub(super) struct Page {
     pub(super) listener: TcpListener,
     pub(super) certificate: Option<HttpCertificate>,
-    /// Of what was bound.
+    /// The URL of the bound address.
     pub(super) url: String,
 }
 
-/// None where none is wanted.
+/// Binds the `--http` address. Returns `None` if the option was not passed.
 pub(super) async fn bind(args: &args::Coordinator) -> Result<Option<Page>, Failure> {
     let Some(address) = args.http else { return Ok(None) };
     let read = |chain: &std::path::PathBuf| {

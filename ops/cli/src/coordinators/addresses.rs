@@ -1,4 +1,4 @@
-//! Where a farm's coordinators are by now.
+//! Discovers the current endpoints of a farm's coordinators and saves them in the context file.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -11,16 +11,19 @@ use steading_proto::v1::cluster_member::Role;
 
 use super::Coordinators;
 
-/// How long the addresses of all coordinators are waited for: one can do without them.
+/// Timeout for fetching the cluster's members. The timeout is short because callers can continue
+/// without the list.
 const ADDRESSES_MAX: Duration = Duration::from_secs(5);
 
-/// Whether it belongs to the group yet, or still.
+/// Whether the coordinator is currently a voter or a learner.
 pub fn takes_part(member: &v1::ClusterMember) -> bool {
     matches!(member.role(), Role::Voter | Role::Learner)
 }
 
-/// Where all coordinators listen for members. None where that is not said soon, or some do so
-/// elsewhere than on the network. Names within Kubernetes are of no use `for_people`.
+/// Returns the HTTPS endpoints of all coordinators.
+///
+/// The list is empty if the request times out or any coordinator has no HTTPS endpoint. With
+/// `outside_cluster`, the list is also empty if any endpoint is an internal Kubernetes name.
 pub(crate) async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
     present(&members(coordinators).await, for_people)
 }
@@ -41,8 +44,8 @@ fn present(members: &[v1::ClusterMember], for_people: bool) -> Vec<String> {
     if all.iter().all(serves) { all } else { Vec::new() }
 }
 
-/// Writes into a context file who has joined, and takes out who has left. Names that the farm does not
-/// know stay: one may lead to a load balancer.
+/// Adds new coordinators to a context file and removes those that have left the cluster. Endpoints
+/// that the farm does not list are kept, because they may point to a load balancer.
 pub(super) fn note(context: &Path, members: &[v1::ClusterMember]) {
     if let Err(error) = update(context, members) {
         tracing::debug!(%error, "cannot update the addresses in the context file");

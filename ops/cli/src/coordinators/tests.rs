@@ -1,3 +1,5 @@
+//! Tests for endpoint order, connect timeouts and failover between coordinators.
+
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
@@ -134,7 +136,7 @@ async fn a_hint_does_not_lead_into_the_open() {
     assert_eq!(route.state.lock().hint, None);
 }
 
-/// Says one byte to everybody who connects.
+/// Accepts connections and sends one byte on each.
 fn greet(listener: UnixListener) -> JoinSet<()> {
     let mut serving = JoinSet::new();
     serving.spawn(async move {
@@ -147,7 +149,7 @@ fn greet(listener: UnixListener) -> JoinSet<()> {
     serving
 }
 
-/// Three sockets whose servers say one byte.
+/// Three fake coordinators on Unix sockets. Each sends one byte to every client.
 struct Three {
     dir: tempfile::TempDir,
     serving: Vec<JoinSet<()>>,

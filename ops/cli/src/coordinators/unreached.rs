@@ -1,12 +1,12 @@
-//! Why nothing was heard from the coordinators.
+//! The error for a failure to connect to any coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// The endpoints, by what went wrong with them.
+/// Maps each error message to the endpoints that failed with that message.
 pub(super) type ByCause = BTreeMap<String, BTreeSet<String>>;
 
-/// Names all, and each cause once. The source is the last one.
+/// Lists all failed endpoints, grouped by cause. The source is the most recent error.
 #[derive(Debug, thiserror::Error)]
 #[error("{all}")]
 pub(super) struct Unreached {

@@ -1,11 +1,11 @@
 //! A separate connection for blob uploads and artifact downloads.
 //!
-//! On a slow link, everything on a connection waits for seconds behind a transfer. On a shared
+//! On a slow link, every message on a connection waits for seconds behind a transfer. On a shared
 //! connection, transfers would delay a cache proxy's lookups. They would also delay the keepalive
 //! pings, and a connection is dropped if its pings go unanswered.
 //!
-//! Pings on the separate connection have a longer timeout (`ANSWER_MAX`), because they wait behind
-//! the data. A coordinator that hangs therefore stalls a transfer for that long.
+//! Pings on the separate connection have a longer timeout (`TRANSFER_PING_TIMEOUT`), because they
+//! wait behind the data. A coordinator that hangs therefore stalls a transfer for that long.
 
 use std::io;
 use std::sync::Arc;
@@ -22,14 +22,15 @@ use tower::ServiceExt as _;
 use super::{Coordinators, Route, SILENCE_MAX};
 use crate::leaving::{Leaving, leaving};
 
-/// How long the answer to a ping may take on that connection.
+/// Keepalive timeout on the transfer connection.
 const ANSWER_MAX: Duration = Duration::from_secs(15);
 
-/// How the paths of the methods end that carry blobs there.
+/// Path suffixes of the gRPC methods that upload blobs.
 const UPLOADS: [&str; 2] = ["/BatchUpdateBlobs", ".ByteStream/Write"];
 
 impl Coordinators {
-    /// The blobs of this REAPI instance of a farm, for who may send many.
+    /// A blob client for the REAPI instance `instance`. For a remote farm, the client sends uploads
+    /// over a separate connection.
     pub fn uploads(&self, instance: String) -> RemoteBlobs {
         match self.route.is_far() {
             true => self.apart(instance),
@@ -37,7 +38,8 @@ impl Coordinators {
         }
     }
 
-    /// The blobs of a farm, for who fetches many; none where the usual connection is as good.
+    /// A blob client with its own connection, for large downloads. `None` if the farm is on this
+    /// machine, in which case the main connection is sufficient.
     pub fn downloads(&self) -> Option<Blobs> {
         self.route
             .is_far()
@@ -66,14 +68,21 @@ impl Coordinators {
 }
 
 impl Route {
-    /// On one machine connections wait for their turn: all might have their first, and none get its second.
+    /// Whether the farm is reached over the network.
+    ///
+    /// Local clients use a single connection, because local connections queue for a limited number
+    /// of slots. If every client held one connection and waited for a second, the clients could
+    /// deadlock.
     fn is_far(&self) -> bool {
         self.endpoints.iter().any(|it| matches!(it, Endpoint::Tls(_)))
     }
 
-    /// One more, which is given up with the usual one. That has just said what is missing, so the
-    /// certificate is good, and its coordinator is the one to ask. `is_alone`: nothing goes over the usual one
-    /// meanwhile, so this one finds another coordinator itself.
+    /// Opens the transfer connection to the coordinator that the main connection uses. The main
+    /// connection has just been used, so the certificate needs no renewal.
+    ///
+    /// Normally a failover of the main connection also closes the transfer connection. If
+    /// `is_standalone` is true, the main connection is idle, so the transfer connection fails over
+    /// by itself.
     async fn connect_beside(&self, is_alone: bool) -> io::Result<Leaving> {
         let (current, mut leave) = {
             let state = self.state.lock();
@@ -121,7 +130,8 @@ mod tests {
         }
     }
 
-    /// And takes none. That question, read as its answer, says that all are missing.
+    /// A fake CAS server that reports every blob as missing and rejects all uploads. Echoing a
+    /// `FindMissingBlobs` request produces a valid response that lists all requested blobs.
     async fn lacks_all(request: Request<Body>) -> Result<Response<Body>, std::convert::Infallible> {
         if !request.uri().path().ends_with("/FindMissingBlobs") {
             return Ok(tonic::Status::permission_denied("no").into_http());

@@ -1,4 +1,5 @@
-//! A process of the local farm: this program, started again for a part of it.
+//! Starts and stops the child processes of a trial farm. Each child runs this binary as a
+//! coordinator or an agent.
 
 use std::fs::File;
 use std::io;
@@ -15,48 +16,50 @@ use tokio::task::JoinSet;
 
 use crate::signals::END_WITH_STDIN;
 
-/// How long a part may take to say where it listens: one that joins waits for the others.
+/// Timeout for a child to print its listen addresses. A joining coordinator first waits for the
+/// other coordinators.
 const LISTENING_MAX: Duration = Duration::from_secs(60);
 
-/// Holds a token, for whoever joins.
+/// Environment variable that passes the join token to a child.
 const TOKEN: &str = "STEADING_TOKEN";
 
-/// What a coordinator prints before its address.
+/// Prefix of the line on which a coordinator prints a listen address.
 const LISTENING: &str = "listening on ";
 
-/// What a part is started with.
+/// The command that starts a child process.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// Names it, its log and its folder.
+    /// The child's name, which is also used for its log file and its data directory.
     pub name: String,
     pub program: String,
     pub arguments: Vec<String>,
-    /// Where it says what it does.
+    /// The file that receives the child's stdout and stderr.
     pub log: PathBuf,
 }
 
-/// A part that runs. Killed when dropped; it also ends when this process does.
+/// A running child process. The child is killed when this value is dropped, and exits by itself if
+/// the parent process dies.
 #[derive(Debug)]
 pub struct Child {
     pub name: String,
     process: Process,
-    /// Open as long as this process lives.
+    /// Kept open for as long as the parent lives. The child exits when its stdin closes.
     _stdin: Option<ChildStdin>,
-    /// Copies what it prints into its log.
+    /// The task that copies the child's stdout to its log file.
     copying: JoinSet<()>,
     lines: tokio::sync::mpsc::Receiver<String>,
 }
 
-/// Lines of a part's output that wait to be read; those after them are in the log only.
+/// Maximum number of unread stdout lines. Further lines are written only to the log file.
 const LINES_MAX: usize = 16;
 
 impl Start {
-    /// Starts the part, with a token if it needs one: in its environment, for what a
-    /// process is called with is shown to every user of the machine.
+    /// Starts the child process. The join token is passed in the environment, because other users
+    /// can see a process's arguments.
     ///
     /// # Errors
     ///
-    /// What the system says.
+    /// Fails if the log file cannot be opened or the process cannot be spawned.
     pub fn start(&self, token: Option<&str>) -> anyhow::Result<Child> {
         let failed = || format!("cannot start {}", self.name);
         let log = open(&self.log).with_context(failed)?;
@@ -72,7 +75,8 @@ impl Start {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
-            // A ctrl-c is for this process, which stops its parts in order.
+            // Use a separate process group, so that Ctrl-C reaches only the parent, which stops its
+            // children in order.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -83,7 +87,7 @@ impl Start {
             copying.spawn(async move {
                 let (mut out, mut copy) = (BufReader::new(out).lines(), copy);
                 while let Ok(Some(line)) = out.next_line().await {
-                    // Best effort: a log that cannot be written stops nothing.
+                    // A failure to write the log must not stop the farm.
                     let _ = copy.write_all(format!("{line}\n").as_bytes()).await;
                     let _ = said.try_send(line);
                 }
@@ -95,16 +99,16 @@ impl Start {
 }
 
 impl Child {
-    /// Its process id; none once it has ended.
+    /// The process ID, or `None` after the process has exited.
     pub fn pid(&self) -> Option<u32> {
         self.process.id()
     }
 
-    /// The first `count` addresses at which it says that it listens.
+    /// Waits for the child to print `count` listen addresses, and returns them.
     ///
     /// # Errors
     ///
-    /// It ended, or took too long.
+    /// Fails if the child exits or the wait times out.
     pub async fn listening(&mut self, count: usize) -> anyhow::Result<Vec<String>> {
         let (mut addresses, lines) = (Vec::new(), &mut self.lines);
         let read = async {
@@ -121,25 +125,27 @@ impl Child {
         }
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     ///
     /// # Errors
     ///
-    /// What the system says.
+    /// Any error from the operating system.
     pub async fn ended(&mut self) -> io::Result<ExitStatus> {
         self.process.wait().await
     }
 
-    /// Asks it to stop, and kills it where it does not within `patience`.
+    /// Sends SIGTERM, and kills the process if it has not exited within `grace_period`. Returns
+    /// whether the process exited in time.
     pub async fn stop(mut self, patience: Duration) -> bool {
         let Some(pid) = self.pid().and_then(|pid| i32::try_from(pid).ok()) else { return true };
         let pid = Pid::from_raw(pid);
-        // One that was stopped (SIGSTOP) hears of nothing else. Gone: fine.
+        // Also send SIGCONT, because a suspended process does not handle SIGTERM. Ignore errors,
+        // because the process may have exited.
         let _ = kill(pid, Signal::SIGTERM);
         let _ = kill(pid, Signal::SIGCONT);
         let stopped = tokio::time::timeout(patience, self.process.wait()).await.is_ok();
         if !stopped {
-            // Gone meanwhile: fine.
+            // Ignore errors, because the process may have just exited.
             let _ = self.process.kill().await;
         }
         self.copying.shutdown().await;

@@ -1,6 +1,8 @@
-//! How the parts of the farm, and its user, get their certificates: by tokens. Whoever is
-//! on the machine makes them on a coordinator's admin socket, also when every certificate
-//! is over because the farm was switched off for days.
+//! Creates the join tokens with which a trial farm's processes and its user get their certificates.
+//!
+//! Tokens are created through a coordinator's admin socket, which requires no certificate.
+//! Enrollment therefore still works if the farm was stopped for so long that all certificates have
+//! expired.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,27 +17,27 @@ use steading_proto::v1::identities_client::IdentitiesClient;
 
 use crate::coordinators::Coordinators;
 
-/// How long a token is good: it is used at once, or a new one is made.
+/// Lifetime of a join token. Each token is used immediately, and a retry creates a new token.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// How long the making of a token waits for a leader.
+/// How long token creation waits for the cluster to have a leader.
 const TOKEN_MAX: Duration = Duration::from_secs(60);
 
-/// Who the user is, by the certificate.
+/// The name in the user's certificate.
 const USER: &str = "dev";
 
-/// Makes tokens.
+/// Creates join tokens through the coordinators' admin sockets.
 #[derive(Clone, Debug)]
 pub struct Entry {
     sockets: Coordinators,
 }
 
-/// How a part gets in, if it is not in yet.
+/// How a process joins the farm if it has not joined yet.
 #[derive(Clone, Debug)]
 pub enum Admission {
-    /// It founds the farm.
+    /// The first coordinator, which creates the cluster and needs no token.
     Founder,
-    /// A coordinator, by its data directory.
+    /// An additional coordinator. Its data directory shows whether it has already joined.
     Coordinator {
         data_dir: PathBuf,
     },
@@ -46,17 +48,18 @@ pub enum Admission {
 }
 
 impl Entry {
-    /// By any of these admin sockets.
+    /// Creates an issuer that can use any of the given admin sockets.
     pub fn new(sockets: impl Iterator<Item = PathBuf>) -> Self {
         let sockets = sockets.map(Endpoint::Unix).collect();
         Self { sockets: Coordinators::new(sockets, None) }
     }
 
-    /// A token for one member. Who is bound to a name takes it, whoever had it before.
+    /// Creates a single-use token. If `name` is not empty, the token's holder takes over that name
+    /// from any previous owner.
     ///
     /// # Errors
     ///
-    /// No coordinator makes one.
+    /// Fails if no coordinator creates the token.
     async fn token(&self, role: v1::Role, name: &str) -> anyhow::Result<String> {
         let request = v1::CreateTokenRequest {
             role: role.into(),
@@ -70,11 +73,12 @@ impl Entry {
         Ok(made.context("cannot create a join token")?.token)
     }
 
-    /// The token that the part needs now; none where it is in, and its certificate is good.
+    /// Creates a join token for a process, or returns `None` if the process has already joined and
+    /// has a valid certificate.
     ///
     /// # Errors
     ///
-    /// As [`Entry::token`].
+    /// As for [`TokenIssuer::token`].
     pub async fn token_for(&self, admission: &Admission) -> anyhow::Result<Option<String>> {
         match admission {
             Admission::Coordinator { data_dir } if !is_member(data_dir) => {
@@ -91,12 +95,12 @@ impl Entry {
         }
     }
 
-    /// A new certificate for the user, whatever the folder holds: it may be over, or of a
-    /// farm that was there before.
+    /// Gets a new admin certificate for the user. Replaces any certificate in `dir`, which may have
+    /// expired or may belong to an earlier farm.
     ///
     /// # Errors
     ///
-    /// No coordinator gives one, or it cannot be stored.
+    /// Fails if no coordinator issues the certificate or the certificate cannot be saved.
     pub async fn admit_user(&self, at: &[String], dir: &Path) -> anyhow::Result<Arc<Identity>> {
         let token: JoinToken = self.token(v1::Role::Admin, USER).await?.parse()?;
         Ok(tls::join(at, &token, USER, dir, Vec::new()).await?.identity)
@@ -104,8 +108,8 @@ impl Entry {
 }
 
 impl Admission {
-    /// Whether its certificate is over, so that it never renews itself any more. A
-    /// coordinator always can.
+    /// Whether the process's certificate has expired, so that the process cannot renew it. Always
+    /// false for a coordinator, which can renew an expired certificate.
     pub fn is_over(&self) -> bool {
         match self {
             Self::Founder | Self::Coordinator { .. } => false,

@@ -1,5 +1,7 @@
-//! `stead dev`: a farm of several coordinators and agents on this machine, each a
-//! process of its own, for trying out and for killing.
+//! `stead dev`: runs a trial farm on this machine.
+//!
+//! Each coordinator and agent is a separate process, so that users can kill one and watch the farm
+//! recover.
 
 mod child;
 mod entry;
@@ -32,31 +34,31 @@ use child::Start;
 use entry::{Admission, Entry};
 use running::{Part, Running, pid};
 
-/// Where each coordinator listens, in the farm's folder.
+/// File in the farm's directory that stores each coordinator's listen address.
 const ADDRESSES: &str = "addresses.json";
 
-/// Of the farm's folder, and of folders above it that root makes for it.
+/// Permissions of the farm's directory, and of any parent directories that are created when running
+/// as root.
 const DIR_MODE: u32 = 0o711;
 
-/// An address that the system chooses.
+/// Lets the operating system choose the port.
 const ANY_ADDRESS: &str = "https://127.0.0.1:0";
 
-/// The user's certificate, in the farm's folder.
+/// Subdirectory of the farm's directory that holds the user's certificate.
 const IDENTITY: &str = "identity";
 
-/// Longest path of a socket, bytes: what the system has room for.
+/// The operating system's limit on the length of a Unix socket path, in bytes.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// Lines about parts that wait to be printed.
+/// Maximum number of queued status messages about the farm's processes.
 const SAID_MAX: usize = 64;
 
-/// How long the coordinators may take to become one group.
+/// Timeout for the coordinators to form a cluster.
 const GROUP_MAX: Duration = Duration::from_secs(60);
 
-/// Between two looks at the group that comes about.
+/// Interval between status checks while the cluster forms.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
-// A farm of several processes.
 #[derive(clap::Args, Debug)]
 pub struct Dev {
     /// Number of coordinators; if the number is even, one of them does not vote in leader elections
@@ -83,29 +85,30 @@ pub struct Dev {
     pub of_agents: Vec<String>,
 }
 
-/// The farm's folder, and what its parts are started with.
+/// The trial farm's directory and the settings for starting its processes.
 #[derive(Debug)]
 struct Farm {
     dir: PathBuf,
     program: String,
     args: Dev,
-    /// Where each coordinator listens, by its name: members find each other there.
+    /// The listen address of each coordinator, by coordinator name.
     addresses: BTreeMap<String, String>,
-    /// Nobody else uses the folder.
+    /// Prevents another `stead dev` from using the same directory.
     _lock: Flock<File>,
 }
 
-/// Starts the farm, and keeps it until it is told to stop.
+/// Starts the farm and supervises its processes until a signal arrives.
 ///
 /// # Errors
 ///
-/// [`Failure`] where it does not come about, or its folder cannot be used.
+/// [`Failure`] if the farm does not start or its directory is unusable.
 pub(crate) async fn run(args: Dev) -> Result<Ended, Failure> {
     let mut signals = Signals::catch()?;
     let mut farm = Farm::new(args)?;
     let (say, mut said) = mpsc::channel(SAID_MAX);
     let mut running = Running::new(say);
-    // Whether all of it runs: a signal that comes before that ends it, whatever runs already.
+    // `Ok(false)` means that a signal interrupted the startup. The processes that have already
+    // started are stopped below.
     let started = tokio::select! {
         started = farm.start(&mut running) => started.map(|()| true),
         () = signals.next() => Ok(false),
@@ -137,7 +140,8 @@ impl Farm {
             make_way(&dir)?;
         }
         local::make_state(&dir).with_context(|| format!("cannot create `{}`", dir.display()))?;
-        // Jobs that run as users of their own pass through it; the parts keep theirs private.
+        // Jobs that run as separate users must be able to traverse this directory. Each coordinator
+        // and agent keeps its own subdirectory private.
         let open = std::fs::Permissions::from_mode(DIR_MODE);
         std::fs::set_permissions(&dir, open)?;
         let lock = local::lock(&dir)?;
@@ -152,7 +156,7 @@ impl Farm {
         Ok(farm)
     }
 
-    /// What would go wrong later, and not say why.
+    /// Rejects options that would otherwise cause an obscure failure later.
     fn check(&self) -> Result<(), Failure> {
         let dir = self.dir.display();
         let known = self.addresses.len();
@@ -175,7 +179,7 @@ impl Farm {
     }
 
     async fn start(&mut self, running: &mut Running) -> Result<(), Failure> {
-        // Who belongs to the group already has to be there for those who join it.
+        // Start existing cluster members first, because new coordinators join through them.
         let mut numbers: Vec<u32> = (1..=self.args.coordinators).collect();
         numbers.sort_by_key(|number| !is_member(&self.data_dir(*number)));
         let founder = numbers.first().copied().filter(|first| !is_member(&self.data_dir(*first)));
@@ -204,7 +208,8 @@ impl Farm {
     ) -> Result<(), Failure> {
         let name = coordinator_name(number);
         let mut child = self.coordinator(number, founds).start().await?;
-        // The second one is the admin socket, from which tokens come.
+        // Wait for both listeners. The second is the admin socket, which is needed to create join
+        // tokens.
         let at = child.listening(2).await.with_context(|| {
             format!("cannot start a coordinator (see `{}`)", self.log(&name).display())
         })?;
@@ -214,12 +219,14 @@ impl Farm {
         }
         let text = serde_json::to_vec_pretty(&self.addresses).map_err(anyhow::Error::from)?;
         std::fs::write(self.dir.join(ADDRESSES), text)?;
-        // With the address that it has now: it is started again there.
+        // Rebuild the arguments with the assigned address, so that a restarted coordinator listens
+        // on the same port.
         running.keep_coordinator(self.coordinator(number, false), child);
         Ok(())
     }
 
-    /// Who has an address listens there again; who has none is given one by the system.
+    /// Builds the command for a coordinator. The coordinator reuses its previous address, or gets a
+    /// free port on its first start.
     fn coordinator(&self, number: u32, founds: bool) -> Part {
         let name = coordinator_name(number);
         let data_dir = self.data_dir(number);
@@ -277,7 +284,7 @@ impl Farm {
         self.data_dir(number).join(ADMIN_SOCKET)
     }
 
-    /// Of all coordinators but this one, separated by commas.
+    /// The endpoints of all coordinators except the one named `but`, separated by commas.
     fn endpoints(&self, but: &str) -> String {
         let others = self.addresses.iter().filter(|(name, _)| *name != but);
         others.map(|(_, address)| address.as_str()).collect::<Vec<_>>().join(",")
@@ -301,7 +308,8 @@ impl Farm {
         Ok(context::store(&self.context(), &context)?)
     }
 
-    /// Until every coordinator votes, or as many as make an odd number.
+    /// Waits until all coordinators are voters. With an even number of coordinators, one may remain
+    /// a non-voter.
     async fn wait_for_group(&self) -> Result<(), Failure> {
         let wanted = (self.args.coordinators - 1) / 2 * 2 + 1;
         let named = context::load(&self.context())?;
@@ -330,7 +338,7 @@ impl Farm {
         }
     }
 
-    /// What to do with the farm.
+    /// Prints instructions for using the farm.
     fn tell(&self) -> Result<(), Failure> {
         let context = quoted_path(&self.context());
         out::prose(format!(
@@ -353,8 +361,8 @@ impl Farm {
     }
 }
 
-/// Makes the folders above the farm's, and sees to it that others pass through all of them:
-/// where this is root, agents run jobs as users of their own.
+/// Creates the parent directories of `dir`, and checks that all users can traverse them. Agents
+/// that run as root run jobs as separate users.
 fn make_way(dir: &Path) -> Result<(), Failure> {
     let Some(above) = dir.parent() else { return Ok(()) };
     let failed = || format!("cannot create the parent directories of `{}`", dir.display());
@@ -372,7 +380,7 @@ fn make_way(dir: &Path) -> Result<(), Failure> {
     let missing: Vec<&Path> = above.ancestors().take_while(|folder| !folder.exists()).collect();
     for folder in missing.into_iter().rev() {
         std::fs::create_dir(folder).with_context(failed)?;
-        // Whatever the umask is.
+        // Set the permissions explicitly, so that the umask does not apply.
         let open = std::fs::Permissions::from_mode(DIR_MODE);
         std::fs::set_permissions(folder, open).with_context(failed)?;
     }

@@ -1,4 +1,5 @@
-//! The parts of the farm that run, each in the hands of a task that starts it again.
+//! Supervises the processes of a trial farm. Each process has a task that restarts it when it
+//! exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +14,22 @@ use tokio_util::sync::CancellationToken;
 use super::child::{Child, Start};
 use super::entry::{Admission, Entry};
 
-/// Between two looks at whether a certificate is due or over: a machine that slept for
-/// days missed every renewal.
+/// Interval between checks for certificates that have expired or are due for renewal. A machine
+/// that was suspended for days has missed its scheduled renewals.
 const CERTIFICATE_PERIOD: Duration = Duration::from_secs(60);
 
-/// Before a part that ended is started again: the first time, and at most.
+/// Initial and maximum delay before a process is restarted.
 const RESTART_MIN: Duration = Duration::from_millis(200);
 const RESTART_MAX: Duration = Duration::from_secs(5);
 
-/// A part that ran for so long is not one that ends at every start.
+/// The restart delay is reset if the process ran for at least this long.
 const RAN_WELL: Duration = Duration::from_secs(10);
 
-/// How long an agent may take to stop, which ends its jobs, and a coordinator.
+/// How long an agent and a coordinator may take to stop. An agent has to stop its jobs first.
 const AGENT_STOP_MAX: Duration = Duration::from_secs(20);
 const COORDINATOR_STOP_MAX: Duration = Duration::from_secs(15);
 
-/// A part, and what it is let in by.
+/// A coordinator or agent of the trial farm: its command, and the means to get a join token for it.
 #[derive(Debug)]
 pub struct Part {
     pub start: Start,
@@ -36,10 +37,10 @@ pub struct Part {
     pub entry: Entry,
 }
 
-/// The parts that run, each in the hands of a task that starts it again.
+/// The tasks that supervise the farm's processes.
 #[derive(Debug)]
 pub struct Running {
-    /// Renews the user's certificate.
+    /// The task that renews the user's certificate.
     user: JoinSet<()>,
     agents: JoinSet<()>,
     stop_agents: CancellationToken,
@@ -49,7 +50,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Nothing runs yet; what happens to parts is said to `say`.
+    /// Creates a supervisor without processes. Status messages are sent to `report`.
     pub fn new(say: mpsc::Sender<String>) -> Self {
         Self {
             user: JoinSet::new(),
@@ -75,7 +76,8 @@ impl Running {
         self.coordinators.spawn(keep(part, child, COORDINATOR_STOP_MAX, self.say.clone(), stop));
     }
 
-    /// Agents first: they give back what they hold.
+    /// Stops all processes. Agents stop first, so that they can return their leases to the
+    /// coordinators.
     pub async fn stop(&mut self) {
         self.user.shutdown().await;
         self.stop_agents.cancel();
@@ -86,11 +88,11 @@ impl Running {
 }
 
 impl Part {
-    /// Starts it, with a token if it needs one.
+    /// Starts the process, with a join token if it needs one.
     ///
     /// # Errors
     ///
-    /// No token is to be had, or the system refuses.
+    /// Fails if the token cannot be created or the process cannot be spawned.
     pub async fn start(&self) -> anyhow::Result<Child> {
         let token = self.entry.token_for(&self.admission).await;
         let token = token.with_context(|| format!("cannot add {} to the farm", self.start.name))?;
@@ -98,8 +100,8 @@ impl Part {
     }
 }
 
-/// Renews the user's certificate whenever it is due: also where that is too late for a
-/// renewal as others do it, for it comes by a token again.
+/// Renews the user's certificate whenever renewal is due. Uses a new join token, which works even
+/// after the certificate has expired.
 async fn keep_user(
     entry: Entry,
     identity: Arc<Identity>,
@@ -108,18 +110,18 @@ async fn keep_user(
 ) {
     loop {
         tokio::time::sleep(CERTIFICATE_PERIOD).await;
-        // Whoever used it may have renewed it meanwhile.
+        // Reload the certificate, because a `stead` command may already have renewed it.
         if identity.reload().is_ok() && !tls::is_due(&identity) {
             continue;
         }
         if let Err(error) = entry.admit_user(&at, identity.dir()).await {
-            // Nobody reads any more: fine.
+            // Drop the message if the queue is full or closed.
             let _ = say.try_send(format!("cannot renew your certificate: {error:#}"));
         }
     }
 }
 
-/// Keeps a part running until `stop`.
+/// Restarts a process whenever it exits or its certificate expires, until `stop` is cancelled.
 async fn keep(
     part: Part,
     mut child: Child,
@@ -128,7 +130,7 @@ async fn keep(
     stop: CancellationToken,
 ) {
     let name = &part.start.name;
-    // Nobody reads any more: fine.
+    // Drop the message if the queue is full or closed.
     let say = |line: String| drop(say.try_send(line));
     let mut pause = RESTART_MIN;
     loop {
@@ -179,7 +181,7 @@ async fn certificate_over(admission: &Admission) {
     }
 }
 
-/// For people who want to signal it.
+/// Formats the process ID for a status message, so that the user can send signals to the process.
 pub fn pid(child: &Child) -> String {
     child.pid().map(|pid| format!(", pid {pid}")).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! What the verbs about forges and their events are told.
+//! Options for `stead forge`, `stead events`, `stead dispatch` and `stead notify`.
 
 use std::path::PathBuf;
 
@@ -59,7 +59,7 @@ pub enum ForgeVerb {
     },
 }
 
-// How repositories at a forge are heard.
+// Options that configure how the farm receives a repository's events.
 #[derive(Args, Debug)]
 pub struct Connection {
     /// How often to poll a connected repository (--repository FORGE:OWNER/NAME) for events that no

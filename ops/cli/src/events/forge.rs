@@ -1,4 +1,4 @@
-//! Forges, and the repositories of projects there.
+//! `stead forge`, and the functions that connect a forge's repositories to a project.
 
 use std::path::Path;
 
@@ -76,7 +76,8 @@ pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<()
     out::print(if json { "" } else { &said })
 }
 
-/// What keeps failing at any forge, a line each; nothing for who is no admin, and of an older farm.
+/// Returns one line for each persistent forge problem. The list is empty if the caller is not an
+/// admin or the farm's version predates forges.
 pub(crate) async fn problems(farm: &Reach) -> Vec<String> {
     let request = v1::ListForgesRequest {};
     let all = farm.coordinators.call(FIRST_ANSWER_MAX, &request, EventsClient::list_forges);
@@ -84,7 +85,8 @@ pub(crate) async fn problems(farm: &Reach) -> Vec<String> {
     problems.map(|it| format!("{}; see ops/runbooks/checks.md", clean(&it))).collect()
 }
 
-/// Has the events of `FORGE:OWNER/NAME` start the project's runs, and waits until its default branch was read.
+/// Connects the repository `FORGE:OWNER/NAME` to the project, and waits until the farm has read the
+/// default branch.
 pub(crate) async fn connect(
     farm: &Reach,
     project: &str,
@@ -119,7 +121,8 @@ pub(crate) async fn connect(
     }
     let newest =
         v1::ListEventsRequest { project: project.to_owned(), page_size: 1, ..Default::default() };
-    // Without an agent there is nothing to wait for, as the check says.
+    // Skip the wait if no agent is connected to fetch the commit. The project check reports the
+    // missing agent.
     let agents = crate::fleet::all(&farm.coordinators).await?.0;
     if let Some(event) =
         events(farm, &newest).await?.pop().filter(|_| agents.iter().any(|it| it.connected))
@@ -129,7 +132,8 @@ pub(crate) async fn connect(
     Ok(())
 }
 
-/// Says what stands between a push and its check; whether nothing does.
+/// Prints the checks for everything that a push needs in order to get a commit status. Returns
+/// whether all checks passed.
 pub(crate) async fn check(farm: &Reach, project: &str, json: bool) -> Result<bool, Failure> {
     let request = v1::CheckProjectRequest { project: project.to_owned() };
     let findings =
@@ -158,7 +162,8 @@ pub(crate) async fn check(farm: &Reach, project: &str, json: bool) -> Result<boo
     Ok(is_well)
 }
 
-/// Its name is not told: it may be the token itself.
+/// Reads the token from a file, or from stdin for `-`. Errors omit the file name, because the user
+/// may have passed the token itself.
 fn token(file: &Path) -> Result<String, Failure> {
     let text = if file.as_os_str() == "-" {
         steading_base::read_text(std::io::stdin())

@@ -1,4 +1,5 @@
-//! The farm as a CI server: `stead forge`, `events`, `dispatch`, and `approve` of an event.
+//! Commands for repository events: `stead forge`, `stead events`, `stead dispatch`, `stead notify`,
+//! and `stead approve` for an event.
 
 mod args;
 mod forge;
@@ -23,17 +24,17 @@ use crate::reach::Reach;
 use crate::text::{clean, date, row, table_sparing};
 use crate::{offered, out, pairs};
 
-/// For how long an event is waited for, and between two looks at it.
+/// Timeout and polling interval for waiting until an event has been processed.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(100);
-/// After so long it is said that it waits.
+/// A note is printed if the event is still pending after this long.
 const QUIET_MAX: Duration = Duration::from_secs(5);
 
 /// Lists a project's events.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or refuses; so for all of these.
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let request = v1::ListEventsRequest {
@@ -87,7 +88,7 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
     }
 }
 
-/// Lets a stranger's commit run, and says which runs came of it.
+/// Approves an event from a fork, and prints the runs that the event starts.
 pub(crate) async fn approve(event: u64, commit: Option<String>, of: Of) -> Result<Ended, Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let request = v1::ApproveEventRequest {
@@ -100,7 +101,7 @@ pub(crate) async fn approve(event: u64, commit: Option<String>, of: Of) -> Resul
     Ok(if event.state() == State::Failed { Ended::RunFailed } else { Ended::Success })
 }
 
-/// Starts a workflow by hand, and says which run it is.
+/// Triggers a workflow manually, and prints the ID of the new run.
 pub(crate) async fn dispatch(
     Dispatch { file, git_ref, repository, inputs, of }: Dispatch,
 ) -> Result<Ended, Failure> {
@@ -124,7 +125,7 @@ pub(crate) async fn dispatch(
     }
 }
 
-/// Waits for the event's end, for a while, and tells what came of it.
+/// Waits up to `EVENT_WAIT_TIMEOUT` for the event to be processed, and prints the result.
 async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Failure> {
     let (number, mut waited) = (event.number, std::pin::pin!(wait(farm, &of.project, event)));
     let list = || offered::command(&format!("stead events --project {}", of.project));
@@ -194,7 +195,8 @@ fn state_text(event: &v1::Event) -> &'static str {
 
 fn as_json(it: &v1::Event, project: &str) -> Value {
     let mut runs: Vec<String> = it.run_ids.iter().map(|run| format!("run-{run}")).collect();
-    // Its success is no workflow's.
+    // While the commit is being fetched, the last run is the import run. List that run separately,
+    // because its result is not the result of a workflow.
     let import = runs.pop_if(|_| it.state() == State::Imports);
     let look = matches!(it.state(), State::Waits | State::Imports)
         .then(|| format!("stead events --project {project}"));

@@ -1,4 +1,4 @@
-//! `stead notify`: webhooks that hear of a project's runs.
+//! `stead notify`: manages the outgoing webhooks that report a project's runs.
 
 use serde_json::json;
 use steading_proto::v1;
@@ -47,7 +47,7 @@ async fn list(farm: &Reach, project: String, as_json: bool) -> Result<(), Failur
     let request = v1::ListWorkflowsRequest { project };
     let all = farm.ask("list the webhooks", &request, EventsClient::list_webhooks).await?.webhooks;
     let mut rows = vec![row(["WEBHOOK", "HOST", "ON", "REFS", "WAITING", "LAST DELIVERY"])];
-    // What is of the audit trail has none.
+    // A delivery for an audit event has no run.
     let run = |id: u64| (id > 0).then(|| format!("run-{id}"));
     for it in &all {
         let last = it.deliveries.iter().find(|it| it.state != "waits").map(|it| {

@@ -1,4 +1,8 @@
-//! The ends of steps and their logs come by two ways, and either may be first: here each waits for the other.
+//! Orders step results and log output for display.
+//!
+//! Results and logs arrive on separate streams, and either can arrive first. This module buffers
+//! both briefly, so that a step's result is printed after its own log and before the next step's
+//! log.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -6,18 +10,19 @@ use std::time::{Duration, Instant};
 use steading_model::limits::{JOB_LOG_STREAM, turn_of};
 use steading_proto::v1::LogChunk;
 
-/// How long either waits. Behind a step that says nothing, nothing tells that there is no more.
+/// Maximum time that a result or a log chunk is buffered. A timeout is needed because nothing marks
+/// the end of a step's log if the next step prints nothing.
 const HELD_MAX: Duration = Duration::from_millis(500);
 
-/// Most parts of logs that wait. With more, all are shown.
+/// Maximum number of buffered log chunks. If more arrive, all chunks are released.
 const EARLY_MAX: usize = 256;
 
-/// What is to be shown next.
+/// An item that is ready to be printed.
 #[derive(Debug, PartialEq)]
 pub(super) enum Due {
-    /// The line of a step that ended.
+    /// The result line of a finished step.
     End(String),
-    /// A part of this job's log.
+    /// A log chunk and the ID of its job.
     Log(u64, LogChunk),
 }
 
@@ -32,7 +37,8 @@ struct End {
 #[derive(Debug, Default)]
 pub(super) struct Ends {
     ends: Vec<End>,
-    /// Logs of steps that are not known to have begun, so that ends before them are still to come.
+    /// Log chunks of steps whose start has not been reported yet. The results of earlier steps may
+    /// still arrive.
     early: Vec<(u64, LogChunk, Instant)>,
 }
 
@@ -45,7 +51,8 @@ impl Ends {
         self.early.push((job, chunk, Instant::now()));
     }
 
-    /// What need wait no longer. `has_begun` is asked of a job and a step.
+    /// Removes and returns the items that are ready to be printed. `has_begun` takes a job ID and a
+    /// step index.
     pub(super) fn due(&mut self, has_begun: impl Fn(u64, u32) -> bool) -> Vec<Due> {
         let is_full = self.early.len() > EARLY_MAX;
         let mut due = self.logs(|job, step, since| {
@@ -55,17 +62,18 @@ impl Ends {
         due
     }
 
-    /// The logs of a job that is over.
+    /// Removes and returns all buffered log chunks of a finished job.
     pub(super) fn logs_of(&mut self, over: u64) -> Vec<Due> {
         self.logs(|job, _, _| job == over)
     }
 
-    /// The ends of a job that is over.
+    /// Removes and returns all buffered step results of a finished job.
     pub(super) fn of(&mut self, job: u64) -> Vec<Due> {
         self.take(|end| end.job == job)
     }
 
-    /// Each behind the ends of the steps before its own; none overtakes another of its job.
+    /// Releases the log chunks that match `wanted`, each preceded by the results of its job's
+    /// earlier steps. The chunks of one job stay in order.
     fn logs(&mut self, wanted: impl Fn(u64, u32, Instant) -> bool) -> Vec<Due> {
         let (mut due, mut waiting) = (Vec::new(), BTreeSet::new());
         for (job, chunk, since) in std::mem::take(&mut self.early) {

@@ -1,5 +1,5 @@
-//! What comes in from the coordinator while a run is followed: its events, and the
-//! logs of its jobs. Both go on where they were after a break.
+//! Streams a run's events and its jobs' logs from a coordinator. Both kinds of stream resume at
+//! their last position after a disconnect.
 
 use std::collections::HashMap;
 
@@ -14,33 +14,34 @@ use crate::connect::{Backoff, FIRST_ANSWER_MAX, failure, is_transient};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
-/// Inputs that wait for the screen. A reader that is ahead of the screen waits.
+/// Capacity of the channel to the display loop. A full channel applies backpressure to the streams.
 pub const INPUTS_MAX: usize = 256;
 
-/// One thing that came in.
+/// A message from a streaming task to the display loop.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "few wait, and each is moved once")]
 pub enum Input {
     Event(v1::WatchRunEvent),
-    /// Log bytes of a job, in order within each stream, none twice.
+    /// Log output of a job. Within each log stream, bytes arrive in order and without duplicates.
     Log {
         job: u64,
         chunk: v1::LogChunk,
     },
-    /// The attempt's log is complete, or cannot be read any further.
+    /// The attempt's log is complete or can no longer be read.
     LogEnd {
         job: u64,
         attempt: u32,
     },
-    /// The run cannot be followed any further.
+    /// The run no longer exists on the farm.
     Broken(Failure),
-    /// Likewise by this caller, whose access has ended, say. It may go on.
+    /// The farm rejected the request, for example because the caller's access was revoked. The run
+    /// may still be in progress.
     Refused(Failure),
-    /// Likewise, for the farm stays away. It may go on.
+    /// The farm has been unreachable for too long. The run may still be in progress.
     Away(Failure),
 }
 
-/// Follows the run's events until it has a conclusion, or nobody listens.
+/// Streams the run's events until the run finishes or the receiver is dropped.
 pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Sender<Input>) {
     let mut token = 0;
     let mut backoff = Backoff::default();
@@ -50,7 +51,8 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
         let passed = async {
             let mut stream = coordinators.pipelines().watch_run(request).await?.into_inner();
             while let Some(event) = stream.message().await? {
-                // Each stream begins with an event, also where nothing is new.
+                // Every stream starts with an event, even if nothing has changed, so only a newer
+                // token counts as progress.
                 first_heard.get_or_insert_with(Instant::now);
                 if event.token > token {
                     backoff.reset();
@@ -61,7 +63,7 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
                     return Ok(());
                 }
             }
-            // A coordinator that stops ends its streams before their time.
+            // A coordinator that shuts down closes its streams before the run has finished.
             Err(tonic::Status::unavailable("the coordinator closed the event stream"))
         };
         let Err(status) = passed.await else { return };
@@ -70,14 +72,14 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
         }
         coordinators.refused(connection, &status);
         if !is_transient(&status) || !backoff.wait_after(&status, coordinators.away_max()).await {
-            // Nobody listens any more: then nobody needs to know.
+            // Ignore the error if the receiver has been dropped.
             let _ = to.send(broken(&coordinators, status)).await;
             return;
         }
     }
 }
 
-/// Why a run that the farm had accepted can no longer be followed.
+/// Converts the final error of the event stream into a message for the display loop.
 fn broken(at: &Coordinators, status: tonic::Status) -> Input {
     if status.code() == tonic::Code::NotFound {
         return Input::Broken(Failure::Farm(anyhow::anyhow!(
@@ -97,36 +99,37 @@ fn broken(at: &Coordinators, status: tonic::Status) -> Input {
     }
 }
 
-/// Which log is read.
+/// Selects the log to read.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOf {
     pub run: u64,
     pub job: u64,
-    /// 0: the last one.
+    /// The attempt number, or 0 for the latest attempt.
     pub attempt: u32,
-    /// Only this stream.
+    /// If set, only this log stream is read.
     pub stream: Option<u32>,
-    /// Go on until the attempt has ended.
+    /// Whether to keep reading until the attempt finishes.
     pub follow: bool,
 }
 
-/// Where the streams of a log end that is whole.
+/// Returns the size in bytes of each log stream of a finished attempt.
 pub fn ends(result: &JobResult) -> HashMap<u32, u64> {
     let size = |text: &String| text.parse::<Digest>().map_or(0, |digest| digest.size);
     result.logs.iter().map(|(stream, digest)| (*stream, size(digest))).collect()
 }
 
-/// Reads the log of an attempt to its end. A log that cannot be read fails nothing.
+/// Streams an attempt's log to the display loop. A read error only causes a warning.
 pub(crate) async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<Input>) {
     let LogOf { job, attempt, .. } = of;
     let (chunks, mut received) = mpsc::channel(INPUTS_MAX);
     let mut place = Place::default();
     let read = read_log(coordinators, of, &mut place, chunks);
-    // It owns the receiver, whose end is the end of what reads.
+    // This future owns the receiver, so that the reader stops when this future finishes.
     let pass = async move {
         while let Some(mut chunk) = received.recv().await {
             if !chunk.notice.is_empty() {
-                // If there is no log at all, the job's conclusion explains more than the notice.
+                // Skip the notice that the job has no log, because the job's result explains the
+                // cause better.
                 if chunk.stream == JOB_LOG_STREAM && !chunk.lost {
                     continue;
                 }
@@ -142,16 +145,17 @@ pub(crate) async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<
     if let Err(status) = read {
         tracing::warn!(job, attempt, error = status.message(), "cannot read the log");
     }
-    // Nobody listens any more: then nobody needs to know.
+    // Ignore the error if the receiver has been dropped.
     let _ = to.send(Input::LogEnd { job, attempt }).await;
 }
 
-/// Reads the log from `place` on, resuming after breaks, none of its bytes twice.
-/// Ends early, and well, when nobody receives any more.
+/// Reads the log from `position`, and resumes after disconnects without repeating any bytes.
+/// Returns `Ok` early if the receiver is dropped.
 ///
 /// # Errors
 ///
-/// The status of a read that would fail again, or has failed for [`Coordinators::away_max`].
+/// A permanent error, or a transient error that outlasts the timeout, which is
+/// [`Coordinators::outage_timeout`] when following.
 pub(crate) async fn read_log(
     coordinators: Coordinators,
     of: LogOf,
@@ -195,17 +199,17 @@ pub(crate) async fn read_log(
     }
 }
 
-/// How far a log was read.
+/// The position up to which a log has been read.
 #[derive(Clone, Debug, Default)]
 pub struct Place {
-    /// 0: nothing was read yet.
+    /// The attempt that the offsets refer to, or 0 if nothing has been read.
     pub attempt: u32,
-    /// By stream of this attempt; each attempt's begin anew.
+    /// The next byte offset of each stream. Offsets restart at 0 for each attempt.
     pub offsets: HashMap<u32, u64>,
 }
 
 impl Place {
-    /// The part of the chunk that has not been seen yet; moves the stream's offset on.
+    /// Returns the part of `chunk` that has not been read before, and advances the stream's offset.
     fn unseen(&mut self, mut chunk: v1::LogChunk) -> Option<v1::LogChunk> {
         if self.attempt != chunk.attempt {
             *self = Self { attempt: chunk.attempt, offsets: HashMap::new() };
@@ -241,7 +245,7 @@ mod tests {
         check(&[(1, 1, 0, "abc", "0:abc"), (2, 1, 0, "ab", "0:ab"), (2, 1, 0, "abc", "2:c")]);
     }
 
-    /// Chunks, each with its attempt, stream and offset, and what is new in it.
+    /// Checks a sequence of chunks, given as (attempt, stream, offset, data, expected new part).
     fn check(chunks: &[(u32, u32, u64, &str, &str)]) {
         let mut place = Place::default();
         for (attempt, stream, offset, data, want) in chunks {

@@ -1,4 +1,4 @@
-//! The last lines of a step that failed.
+//! Fetches the last log lines of a failed step.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use super::feed::{self, INPUTS_MAX, LogOf, Place};
 use crate::coordinators::Coordinators;
 use crate::screen::tail;
 
-/// Last lines of a failed step that are shown.
+/// Number of log lines shown for a failed step.
 const TAIL_LINES: usize = 30;
 
-/// What is read of a log to show its last lines, bytes.
+/// Number of bytes read from the end of the log.
 const TAIL_BYTES: u64 = 64 << 10;
 
-/// How long the last lines of a log are waited for. The run is over without them, too.
+/// Timeout for reading the log. After a timeout, the step is shown with whatever has been read.
 const TAIL_WAIT: Duration = Duration::from_secs(10);
 
-/// The last lines of the step's log, and whether lines before them are left out.
+/// Returns the last lines of the step's log, and whether earlier lines were omitted.
 pub(super) async fn last_lines(
     (at, run): (&Coordinators, RunId),
     job: &v1::Job,
@@ -44,7 +44,8 @@ pub(super) async fn last_lines(
     let collect = async {
         while let Some(chunk) = received.recv().await {
             bytes.extend_from_slice(&if chunk.lost { chunk.into_text() } else { chunk.data });
-            // Steps of an action may clean up behind the one that failed.
+            // Stop at the point of failure, because an action's later steps may have logged cleanup
+            // output.
             if let Some(len) =
                 step.failed_at.map(|end| (end - from) as usize).filter(|len| *len <= bytes.len())
             {

@@ -1,4 +1,7 @@
-//! Follows a run to its end and shows it.
+//! Follows a run until it finishes, and displays its jobs, steps and logs.
+//!
+//! Background tasks stream events and logs into one channel. A single loop reads that channel and
+//! updates the screen.
 
 mod ends;
 pub mod feed;
@@ -41,29 +44,29 @@ use crate::text::clean;
 pub use over::{Options, Over};
 pub use view::{Change, View};
 
-/// How often the clocks of live lines move on.
+/// Refresh interval of the progress lines.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The exit code of git's fatal errors.
+/// Git's exit code for fatal errors.
 const GIT_FAILED: i32 = 128;
 
-/// How long a job's result is asked for while no coordinator answers.
+/// How long to retry fetching a job's result while the farm is unreachable.
 const RESULT_WAIT: Duration = Duration::from_secs(20);
 
-/// How long a farm may take to say what only a hint is made of.
+/// Timeout for a request whose response is used only for a hint.
 const HINT_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a cancelled run is waited for: from INT to KILL, and the five minutes that
-/// GitHub gives to `always()` steps.
+/// How long to wait for a cancelled run to finish. This covers the grace periods from SIGINT to
+/// SIGKILL, and the five minutes that GitHub allows for `always()` steps.
 const CANCEL_WAIT: Duration = Duration::from_millis(
     limits::INTERRUPT_GRACE_MS + limits::TERM_GRACE_MS + 5 * 60 * 1000 + 15_000,
 );
 
-/// Follows the run until it has a conclusion, or until it is asked to stop.
+/// Follows the run until the run finishes or a signal stops this process.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the coordinator refuses, or stays away for too long.
+/// [`Failure`] if the coordinator rejects the request or stays unreachable for too long.
 pub(crate) async fn follow(
     coordinators: Coordinators,
     blobs: Blobs,
@@ -79,7 +82,8 @@ pub(crate) async fn follow(
     if options.cancel_on_signal {
         let (coordinators, interrupt) = (coordinators.clone(), interrupt.clone());
         feeds.spawn(async move {
-            // The loop below hears nothing while it writes to a pager that does not read.
+            // Handle Ctrl-C in this task too, because the main loop blocks while it writes to a
+            // pager that is not reading.
             interrupt.run_until_cancelled(tokio::signal::ctrl_c()).await;
             if let Err(error) = cancel(&coordinators, run, "interrupted", false).await {
                 tracing::warn!(%run, error = %error, "cannot cancel the run");
@@ -114,7 +118,7 @@ pub(crate) async fn follow(
         tokio::select! {
             biased;
             () = signals.next() => {
-                // Where its end was asked for already, there is nothing left to ask for.
+                // If the run is already being cancelled, a signal stops following the run.
                 let is_asked = follower.cancelled_at.is_some() || follower.view.run().cancelling;
                 if !follower.options.cancel_on_signal || is_asked {
                     follower.cancelled_at.get_or_insert_with(Instant::now);
@@ -126,7 +130,8 @@ pub(crate) async fn follow(
             Some(input) = inputs.recv() => follower.take(input).await?,
             _ = ticks.tick() => {
                 follower.tick();
-                // Whoever sent TERM to a client of a farm that is away sends no second one.
+                // Give up sooner if the farm has not confirmed the cancellation. A caller that sent
+                // SIGTERM does not send a second signal.
                 let most = if follower.view.run().cancelling { CANCEL_WAIT } else { FIRST_ANSWER_MAX };
                 if follower.cancelled_at.is_some_and(|at| at.elapsed() > most) {
                     abandoned = true;
@@ -151,7 +156,7 @@ pub(crate) async fn follow(
             Ok(Ok(all)) => {
                 left.artifacts = Some(all.artifacts.into_iter().map(|it| it.name).collect())
             }
-            // How it ended is known, and counts for more.
+            // Only warn, because the run's result is more important than its list of artifacts.
             Ok(Err(error)) if follower.options.json => tell_line!("warning: {error}"),
             Ok(Err(_)) | Err(_) => (),
         }
@@ -159,11 +164,11 @@ pub(crate) async fn follow(
     Ok(Over { view: follower.view, interrupted, abandoned, options: follower.options, left })
 }
 
-/// Lists the run's artifacts, and the names of the evicted ones.
+/// Lists the run's artifacts and the names of its evicted artifacts.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the coordinator refuses, or stays away.
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn list_artifacts(
     coordinators: &Coordinators,
     run: RunId,
@@ -172,11 +177,11 @@ pub(crate) async fn list_artifacts(
     coordinators.ask("list the artifacts", &request, Pipelines::list_artifacts).await
 }
 
-/// Asks for the end of the run, until the coordinator has taken it down.
+/// Requests cancellation of the run, and retries until the farm has recorded the request.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the coordinator refuses, or stays away for too long.
+/// [`Failure`] if the coordinator rejects the request or stays unreachable for too long.
 pub(crate) async fn cancel(
     at: &Coordinators,
     run: RunId,
@@ -198,19 +203,20 @@ struct Follower<'a> {
     screen: &'a mut Screen,
     view: View,
     lines: Lines,
-    /// Attempts whose logs are being streamed, by job.
+    /// Maps a job ID to the attempt whose log is being streamed.
     readers: BTreeMap<u64, u32>,
-    /// Jobs that ended before their logs were shown whole.
+    /// Finished jobs whose logs are still being streamed.
     ending: BTreeSet<u64>,
     ends: Ends,
-    /// Why jobs were left out. Of many legs the first says it.
+    /// The skip reasons that have been printed, as (job key, message). A matrix prints each reason
+    /// only for its first job.
     reasons: BTreeSet<(String, String)>,
     feeds: JoinSet<()>,
     to: mpsc::Sender<Input>,
     interrupt: CancellationToken,
     cancelled_at: Option<Instant>,
     waits: Waits,
-    /// The farm is given up on.
+    /// True if the farm has been unreachable for too long to continue.
     is_away: bool,
     left: Left,
     began: Instant,
@@ -321,7 +327,8 @@ impl Follower<'_> {
                 }
             }
             Change::Again { job } => {
-                // Later they would be taken for those of the next attempt.
+                // Flush the old attempt's output now, so that it is not mistaken for output of the
+                // next attempt.
                 let due = self.ends.logs_of(job).into_iter().chain(self.ends.of(job)).collect();
                 self.tell(due);
                 self.screen.job_rests(job);
@@ -360,7 +367,7 @@ impl Follower<'_> {
         }
     }
 
-    /// Shows the end of a job.
+    /// Prints a finished job's remaining logs, its annotations, its result and its failed steps.
     async fn finish(&mut self, id: u64) {
         let Some(mut job) = self.view.job(id).cloned() else { return };
         let name = self.view.name(id);
@@ -372,7 +379,8 @@ impl Follower<'_> {
         let result = self.result(&job).await;
         let is_unread = result.is_none() && !job.result_digest.is_empty();
         let result = result.unwrap_or_default();
-        // What it waited at its agent is none of its time, also to whoever did not see it begin.
+        // Exclude the time that the job spent queued on its agent from the job's duration, even if
+        // this client missed the job's start.
         match result.steps.iter().map(|it| it.started_ms).filter(|at| *at > 0).min() {
             Some(began_ms) => job.started_ms = job.started_ms.max(began_ms.min(job.finished_ms)),
             None if job.result_digest.is_empty()
@@ -422,13 +430,13 @@ impl Follower<'_> {
         if let Some(line) = cached_line(&result).filter(|_| self.screen.is_live()) {
             self.screen.prose(&format!("  {line}"));
         }
-        // It is part of the job's time.
+        // Show a wait for another job, because the wait is included in this job's duration.
         let is_wait =
             |it: &&StepResult| it.index >= STAGES_FROM && self.view.has_waited(id, it.index);
         if let Some(step) = result.steps.iter().find(is_wait).filter(|_| self.screen.is_live()) {
             self.screen.line(step_line("", &as_progress(step)));
         }
-        // A log that is streamed has said it.
+        // In verbose mode, the streamed log has already explained the cache misses.
         let mut again = executed_again(&result).filter(|_| !self.options.verbose);
         again.by_ref().take(STEPS_NAMED_MAX).for_each(|it| self.screen.prose(&format!("  {it}")));
         let named = || format!("{} {}", self.options.asked, self.view.word_for(&job));
@@ -446,7 +454,7 @@ impl Follower<'_> {
         }
     }
 
-    /// The steps that failed or hung, each with its [`last_lines`].
+    /// Returns the steps that failed or timed out, each with its [`last_lines`].
     async fn failed_with_tails<'r>(
         &self,
         job: &v1::Job,
@@ -456,7 +464,8 @@ impl Follower<'_> {
             cancelled_steps(result).filter(|_| job.failure_class() == v1::FailureClass::Timeout);
         let mut all = Vec::new();
         for step in failed_steps(result).chain(hung) {
-            // Of a log that was streamed only for a hint, where git may have failed.
+            // In verbose mode the log has already been shown. Fetch its tail only to look for a
+            // hint about a Git failure.
             let tail = match !self.options.verbose || step.exit_code == Some(GIT_FAILED) {
                 true => last_lines((&self.coordinators, self.run), job, result, step).await,
                 false => (String::new(), false),
@@ -466,7 +475,8 @@ impl Follower<'_> {
         all
     }
 
-    /// What the attempt left; nothing where it cannot be had, which fails no run.
+    /// Fetches the job's result. Returns `None` if the result is unavailable, which does not fail
+    /// the run.
     async fn result(&self, job: &v1::Job) -> Option<JobResult> {
         let digest: Digest = job.result_digest.parse().ok()?;
         let blobs = self.blobs.of(Space::from_number(self.view.run().project_number));

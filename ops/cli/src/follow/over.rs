@@ -1,4 +1,4 @@
-//! What following a run has come to.
+//! The options for following a run, and the result of following it.
 
 use steading_model::{Conclusion, FailureClass};
 use steading_proto::v1;
@@ -7,33 +7,35 @@ use super::view::View;
 use crate::exit::Ended;
 use crate::summary::Left;
 
-/// How a run is followed.
+/// Options for following a run.
 #[derive(Debug)]
 pub struct Options {
-    /// Stream whole logs.
+    /// Whether to stream the full logs.
     pub verbose: bool,
-    /// What INT and TERM do: cancel the run, or only stop following it.
+    /// Whether SIGINT and SIGTERM cancel the run. Otherwise they only stop following the run.
     pub cancel_on_signal: bool,
-    /// What commands about the run end with, as ` --data-dir state run-7`.
+    /// Arguments that select this run in suggested commands, such as ` --data-dir state run-7`.
     pub asked: String,
-    /// A program waits for the end, and is told what the run left.
+    /// Whether `--json` was passed. The JSON summary includes the artifact list, so that request
+    /// gets a longer timeout.
     pub json: bool,
 }
 
-/// A run that has been followed as far as it goes.
+/// The last known state of a run after following has stopped.
 #[derive(Debug)]
 pub struct Over {
     pub view: View,
-    /// This process was asked to stop.
+    /// True if this process received a signal.
     pub interrupted: bool,
-    /// Asked twice, or the run did not end in time, or the farm stayed away: not everything is known to be gone.
+    /// True if following stopped before the run finished: after a second signal, a cancellation
+    /// timeout or a farm outage. Jobs may still be running.
     pub abandoned: bool,
     pub options: Options,
     pub left: Left,
 }
 
 impl Over {
-    /// What the exit code says.
+    /// The outcome that determines the exit code.
     pub fn ended(&self) -> Ended {
         if self.interrupted {
             return Ended::Interrupted;
@@ -46,7 +48,7 @@ impl Over {
         }
     }
 
-    /// Whether each job that failed the run was lost, or lacked what the farm should have had.
+    /// Whether every job that failed the run had an infrastructure failure.
     fn is_the_farms_fault(&self) -> bool {
         let failed = self
             .view

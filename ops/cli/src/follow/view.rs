@@ -1,4 +1,5 @@
-//! What is known of a run, and what a person has been told of it.
+//! Tracks the state of a followed run, and turns watch events into changes that have not been
+//! displayed yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,63 +8,66 @@ use steading_proto::v1;
 
 use crate::text::{clean, quoted};
 
-/// Longest name by which a command names its job, bytes: with the rest it fits 80 columns.
+/// Maximum length of a job name in a suggested command, in bytes, so that the command fits in 80
+/// columns.
 const NAME_BYTES_MAX: usize = 36;
 
-/// A run as the watch stream tells it.
+/// The state of a run, built from its watch events.
 #[derive(Debug, Default)]
 pub struct View {
     run: v1::Run,
     jobs: BTreeMap<u64, Known>,
-    /// What the last job was told to wait for.
+    /// The most recently displayed reason for a waiting job.
     waiting: String,
 }
 
 #[derive(Debug, Default)]
 struct Known {
     job: v1::Job,
-    /// Attempt whose start has been told.
+    /// The latest attempt whose start has been reported.
     started: u32,
-    /// Likewise that another one follows it.
+    /// The latest attempt that has been reported as being retried.
     over: u32,
-    /// When the first step of an attempt began, milliseconds since the epoch.
+    /// An attempt number and the start time of that attempt's first step, in milliseconds since the
+    /// Unix epoch.
     began: Option<(u32, u64)>,
-    /// Steps of that attempt whose end has been told.
+    /// The steps of the current attempt whose results have been reported.
     told: BTreeSet<u32>,
-    /// Those of which it was told that they wait for another job.
+    /// The steps that have been reported as waiting for another job.
     waited: BTreeSet<u32>,
-    /// The job's end has been told.
+    /// Whether the job's result has been reported.
     done: bool,
 }
 
-/// What an event adds to what has been told.
+/// A change in a run that should be displayed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// An attempt runs.
+    /// An attempt has started.
     Started { job: u64 },
-    /// A step ended.
+    /// A step has finished.
     Step { job: u64, step: v1::StepProgress },
-    /// A step waits for another job.
+    /// A step is waiting for another job.
     StepWaits { job: u64, step: v1::StepProgress },
-    /// A step has its machine's tools read. Told as long as it does.
+    /// A cached step is scanning the machine's installed tools. Repeated for each event until the
+    /// scan finishes.
     ReadsTools,
-    /// Something about a running job that only a live line shows.
+    /// A running job was updated. Only the job's progress line shows this change.
     Moved { job: u64 },
-    /// The attempt is over, and another one follows.
+    /// An attempt has ended, and the job will be retried.
     Again { job: u64 },
-    /// It waits for what may never come.
+    /// A job is blocked on something that may never become available, such as a matching agent.
     Waits { job: u64 },
-    /// The job ended.
+    /// The job has finished.
     Done { job: u64 },
 }
 
 impl View {
-    /// Of a run of which nothing is known yet.
+    /// Creates the state for a run before any event has arrived.
     pub fn of(run_id: u64) -> Self {
         Self { run: v1::Run { run_id, ..v1::Run::default() }, ..Self::default() }
     }
 
-    /// Takes an event in, and answers what is new in it.
+    /// Applies a watch event and returns the resulting changes.
     pub fn apply(&mut self, event: v1::WatchRunEvent) -> Vec<Change> {
         if let Some(run) = event.run {
             self.run = run;
@@ -85,12 +89,12 @@ impl View {
         self.jobs.get(&id).map(|known| &known.job)
     }
 
-    /// What people call the job.
+    /// The job's display name, or `job-N` if the job is unknown.
     pub fn name(&self, job: u64) -> String {
         self.job(job).map_or_else(|| format!("job-{job}"), |job| clean(&job.name).into_owned())
     }
 
-    /// In the order of their ids.
+    /// The run's jobs, ordered by ID.
     pub fn jobs(&self) -> impl Iterator<Item = &v1::Job> {
         self.jobs.values().map(|known| &known.job)
     }
@@ -114,7 +118,7 @@ impl View {
         }
     }
 
-    /// Jobs that wait, jobs that run.
+    /// The number of waiting jobs and the number of running jobs.
     pub fn waiting_and_running(&self) -> (usize, usize) {
         let unfinished = self.jobs().filter(|job| {
             matches!(job.status(), v1::job::Status::Queued | v1::job::Status::Running)
@@ -124,39 +128,40 @@ impl View {
         (unfinished.count() - running, running)
     }
 
-    /// Whether the end of the step has been told.
+    /// Whether the step's result has been reported.
     pub fn is_told(&self, id: u64, step: u32) -> bool {
         self.jobs.get(&id).is_some_and(|known| known.told.contains(&step))
     }
 
-    /// Whether the job had ended before the run was retried, and is not repeated.
+    /// Whether the job finished before the run was retried and is not being run again.
     pub fn is_kept(&self, id: u64) -> bool {
         let is_done = |job: &&v1::Job| job.status() == v1::job::Status::Done;
         self.job(id).filter(is_done).is_some_and(|job| job.finished_ms < self.run.retried_ms)
     }
 
-    /// Whether the step was seen to wait for another job.
+    /// Whether the step has been reported as waiting for another job.
     pub fn has_waited(&self, id: u64, step: u32) -> bool {
         self.jobs.get(&id).is_some_and(|known| known.waited.contains(&step))
     }
 
-    /// Whether it is known that the step began.
+    /// Whether an event has shown that the step started.
     pub fn has_begun(&self, id: u64, step: u32) -> bool {
         let has = |job: &v1::Job| job.steps.iter().any(|it| it.index == step);
         self.is_told(id, step) || self.job(id).is_some_and(has)
     }
 
-    /// The run has a conclusion, and so has every job.
+    /// Whether the run has finished, which implies that all of its jobs have finished.
     pub fn is_over(&self) -> bool {
         self.run.conclusion() != v1::Conclusion::Unspecified
     }
 }
 
-/// A job that has an agent, but no step under way, still waits.
+/// Whether the job has started its steps. A job that is assigned to an agent but has no steps yet
+/// still counts as waiting.
 fn is_under_way(job: &v1::Job) -> bool {
     match job.status() {
         v1::job::Status::Running => !job.steps.is_empty(),
-        // A retry may have ended it before it began.
+        // After a retry, a job can finish without having started.
         v1::job::Status::Done => job.started_ms > 0,
         v1::job::Status::Queued | v1::job::Status::Unspecified => false,
     }
@@ -170,16 +175,17 @@ impl Known {
         waiting: &mut String,
         changes: &mut Vec<Change>,
     ) {
-        // The first one is not always that of the pipeline.
+        // Use the earliest start time, because the first listed step is not always the first to
+        // run.
         let began = job.steps.iter().map(|step| step.started_ms).filter(|at| *at > 0).min();
         if let Some(began_ms) = began {
             self.began = Some((job.attempt, began_ms));
         }
-        // What it waited at its agent is none of the time that it took.
+        // Exclude the time that the job spent queued on its agent from the job's duration.
         if let Some((attempt, began_ms)) = self.began
             && attempt == job.attempt
         {
-            // The agent's clock may be behind.
+            // Use the later time, because the agent's clock may be behind the coordinator's.
             job.started_ms = job.started_ms.max(began_ms);
         }
         let status = job.status();
@@ -187,9 +193,9 @@ impl Known {
             self.job = job;
             return;
         }
-        // With an agent at hand, nobody sees it wait.
+        // If an agent is free, the next attempt can start before any event shows the job as queued.
         let is_over = status == v1::job::Status::Queued || job.attempt > self.started;
-        // Of those that never begin, only the first is told.
+        // If several attempts end without starting, report only the first retry.
         let is_first =
             self.started == 0 && self.job.requeued.is_empty() && !job.requeued.is_empty();
         if is_over && self.started > self.over || is_first && status != v1::job::Status::Done {
@@ -215,7 +221,8 @@ impl Known {
                 changes.push(Change::ReadsTools);
             }
         }
-        // Of all that wait in one line, the first says that it moves.
+        // When a concurrency group's queue advances, report the change only for the first job in
+        // the queue.
         let queue = job.wait.as_ref().filter(|it| it.kind() == v1::wait::Kind::ConcurrencyGroup);
         let line = queue.map_or(&*job.waiting, |queue| &queue.summary);
         let is_news = self.job.waiting.is_empty() || line != waiting;
@@ -231,7 +238,7 @@ impl Known {
             v1::job::Status::Running if self.started == job.attempt => {
                 changes.push(Change::Moved { job: id });
             }
-            // Its agent has it, and something else to do first.
+            // The job is assigned to an agent but has not started its steps.
             v1::job::Status::Running => (),
             v1::job::Status::Queued | v1::job::Status::Unspecified => (),
         }

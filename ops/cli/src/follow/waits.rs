@@ -1,4 +1,4 @@
-//! What is told of waits. What holds for all jobs is said with the first one.
+//! Prints why jobs are waiting. Hints that apply to all jobs are printed only once.
 
 use steading_proto::v1;
 use steading_proto::v1::wait::Kind;
@@ -15,17 +15,18 @@ const LEAVE_IT_OUT: &str =
 const FIRST_CACHED: &str =
     "the first cached step on a machine scans the installed tools, which may take a minute";
 
-/// What has been said.
+/// Tracks which hints have already been printed.
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     lacks_agents: bool,
     reads_tools: bool,
-    /// Those of the farm's agents, as they were last listed.
+    /// The most recently printed list of the agents' labels.
     labels: String,
 }
 
 impl Waits {
-    /// A job waits for what may never come. `asked`: how commands name the run.
+    /// Prints why a job is waiting. `run_args` are the arguments that select the run in suggested
+    /// commands.
     pub(super) fn of_job(&mut self, screen: &Screen, view: &View, job: u64, asked: &str) {
         let Some(job) = view.job(job) else { return };
         let why = clean(self.news(job));
@@ -42,7 +43,8 @@ impl Waits {
         }
     }
 
-    /// A cached step waits for its key.
+    /// Prints a one-time note that a cached step is scanning the installed tools to compute its
+    /// cache key.
     pub(super) fn for_tools(&mut self, screen: &Screen) {
         match (std::mem::replace(&mut self.reads_tools, true), screen.is_live()) {
             (true, _) => (),

@@ -1,4 +1,4 @@
-//! `stead issuer`: which identity tokens of other systems stand for a client.
+//! `stead issuer`: configures which OIDC tokens from other systems can authenticate as a client.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -107,7 +107,7 @@ struct Add {
 ///
 /// # Errors
 ///
-/// [`Failure`] where the keys cannot be had, or the farm refuses.
+/// [`Failure`] if the issuer's keys cannot be loaded or the farm rejects the request.
 pub(crate) async fn run(Issuer { verb, farm, json }: Issuer) -> Result<(), Failure> {
     match verb {
         Verb::Add(args) => add(args, &farm, json).await,
@@ -198,7 +198,8 @@ fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Fai
     out::line(format_args!("{all}STEADING_PIN={}", clean(&pin)))
 }
 
-/// The issuer's keys: from the file, or as OpenID Connect Discovery finds them.
+/// Loads the issuer's JSON Web Key Set from `file`, or fetches the set through OpenID Connect
+/// Discovery.
 async fn jwks(url: &str, file: Option<&Path>) -> anyhow::Result<String> {
     if let Some(file) = file {
         let read = steading_base::read_text_file(file);

@@ -1,4 +1,5 @@
-//! `stead keys`: what clouds check the identity tokens of jobs with.
+//! `stead keys`: manages the keys that sign the OIDC tokens of jobs, and the keys that sign
+//! releases.
 
 use std::path::{Path, PathBuf};
 
@@ -79,11 +80,11 @@ enum Verb {
     },
 }
 
-/// Publishes, lists or rotates the keys.
+/// Publishes, lists, exports or rotates keys.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm refuses, or nothing can be written.
+/// [`Failure`] if the farm rejects the request or the files cannot be written.
 pub(crate) async fn run(Keys { verb, farm, json }: Keys) -> Result<(), Failure> {
     let get = || ask(&farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys);
     match &verb {
@@ -94,7 +95,8 @@ pub(crate) async fn run(Keys { verb, farm, json }: Keys) -> Result<(), Failure> 
             crate::promotion::rotate_key(&farm, *stolen_since, json).await
         }
         Verb::Rotate { dir: Some(dir), now, .. } => {
-            // First: no key is to sign that could not be published.
+            // Publish the current keys first to check that `dir` is writable. A key that cannot be
+            // published must never sign tokens.
             publish_quietly(&get().await?, dir)?;
             let keys = client(&farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
             let keys = keys.map_err(|it| in_doubt("rotate the keys", it, "stead keys list"))?;

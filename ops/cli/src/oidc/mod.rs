@@ -1,5 +1,5 @@
-//! OpenID Connect, both ways: `stead keys` for the tokens of the farm's jobs, `stead issuer` for those
-//! of other systems.
+//! OpenID Connect commands. `stead keys` manages the keys for the tokens that the farm issues to
+//! jobs. `stead issuer` configures which tokens from other systems the farm accepts.
 
 pub mod issuer;
 pub mod keys;
@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use crate::exit::Failure;
 use crate::{args, context};
 
-/// Makes a call that can be repeated.
+/// Sends a request that is safe to repeat, and retries transient errors.
 async fn ask<R: Clone, T>(
     farm: &args::Farm,
     what: &str,
@@ -20,7 +20,7 @@ async fn ask<R: Clone, T>(
     context::require(farm)?.coordinators.ask(what, request, method).await
 }
 
-/// For one that cannot.
+/// A client without retries, for requests that are not safe to repeat.
 fn client(farm: &args::Farm) -> Result<OidcClient<Channel>, Failure> {
     Ok(OidcClient::new(context::require(farm)?.coordinators.channel()))
 }

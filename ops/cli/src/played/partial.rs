@@ -1,4 +1,7 @@
-//! A payload that somebody wrote by hand has what they thought of. Checks of the rest would pass for finding nothing.
+//! Validates and completes an event payload that the user provided.
+//!
+//! A hand-written payload usually has only a few fields. Without the others, workflow checks that
+//! read those fields would pass without checking anything.
 
 use serde_json::Value;
 use steading_pipeline::Trigger;
@@ -6,7 +9,8 @@ use steading_pipeline::Trigger;
 use crate::exit::Failure;
 use crate::text::clean;
 
-/// Refuses an input that the workflow does not declare, as GitHub does: the one that was meant would have its default.
+/// Rejects inputs that the workflow does not declare, as GitHub does. Otherwise a misspelled input
+/// would silently get its default value.
 pub fn check_inputs(payload: &[u8], form: &Trigger) -> Result<(), Failure> {
     let payload: Value = serde_json::from_slice(payload).unwrap_or_default();
     let known = Vec::from_iter(form.inputs.iter().map(|it| it.name.as_str()));
@@ -22,9 +26,11 @@ pub fn check_inputs(payload: &[u8], form: &Trigger) -> Result<(), Failure> {
     )))
 }
 
-/// Adds what only the payload that is made up has. Whether there was any.
+/// Adds the fields of `synthetic` that are missing from `given`. Returns whether any field was
+/// added.
 pub fn complete(given: &mut Value, mut made_up: Value) -> bool {
-    // Ours would be the halves of another one.
+    // Never merge into these objects, because the result would mix two different repositories or
+    // users.
     for whole in ["repository", "sender"].into_iter().filter(|it| given.get(it).is_some()) {
         made_up.as_object_mut().map(|it| it.remove(whole));
     }

@@ -1,3 +1,5 @@
+//! Tests for the refs and payloads of synthetic events, using real Git repositories.
+
 use super::*;
 
 #[test]
@@ -139,7 +141,7 @@ fn a_payload_has_githubs_shape() {
     assert_eq!(payload["repository"]["owner"]["login"], "acme");
 }
 
-/// Runs these commands of git, which `; ` separates.
+/// Runs a list of Git commands that are separated by `; `.
 pub fn gits(folder: &Path, commands: &str) {
     for command in commands.split("; ") {
         let words = format!("-c user.name=a -c user.email=a@b {command}");
@@ -147,7 +149,7 @@ pub fn gits(folder: &Path, commands: &str) {
     }
 }
 
-/// A repository with one commit on `master`.
+/// Creates a repository with one commit on `master`.
 pub fn repository() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join(".git")).unwrap();

@@ -1,4 +1,4 @@
-//! What the verbs about projects are told.
+//! Options for `stead project`, `stead grant`, `stead secret` and `stead variable`.
 
 use std::path::PathBuf;
 

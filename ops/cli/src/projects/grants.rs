@@ -1,4 +1,4 @@
-//! `stead grant`: who may do what.
+//! `stead grant`: manages the permissions of clients in projects.
 
 use serde_json::{Value, json};
 use steading_core::ANY;
@@ -13,11 +13,11 @@ use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{clean, date, row, table};
 
-/// Lists, gives or takes away rights.
+/// Lists, adds or removes grants.
 ///
 /// # Errors
 ///
-/// [`Failure`] where no farm is named, or it refuses.
+/// [`Failure`] if no farm is selected or the farm rejects the request.
 pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<(), Failure> {
     with_farm(&coordinated, async |farm| match verb {
         GrantVerb::List { project } => list(farm, project.unwrap_or_default(), json).await,
@@ -45,7 +45,7 @@ pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<()
 
 /// A warning for `stead status` if every client can run workflows in every project.
 pub(crate) async fn wildcard_warning(farm: &Reach) -> Option<String> {
-    // A farm that predates projects cannot list grants.
+    // Ignore errors, because a farm that predates projects cannot list grants.
     let grants = all(farm, ANY.to_owned()).await.ok()?;
     let is_wildcard =
         |it: &v1::Grant| it.client == ANY && it.project == ANY && it.right() >= v1::Right::Run;
@@ -98,7 +98,8 @@ async fn remove(
     tell(&request, &set(farm, &request).await?, json.then_some(true))
 }
 
-/// Who changes everybody's grant does not know whom that hits.
+/// Fails with a list of the clients that would lose permissions, if there are any. A user who
+/// changes the wildcard grant cannot otherwise see who depends on it.
 fn check_losses(would: &v1::SetGrantResponse, json: bool) -> Result<(), Failure> {
     match json {
         _ if would.losses.is_empty() => return Ok(()),
@@ -112,7 +113,8 @@ fn check_losses(would: &v1::SetGrantResponse, json: bool) -> Result<(), Failure>
     ))
 }
 
-/// `changed`: for a program, whether the grant was another one before.
+/// Prints the result of a grant change. `changed` is `Some` only for JSON output, and is true if
+/// the grant differs from the previous one.
 fn tell(
     request: &v1::SetGrantRequest,
     answer: &v1::SetGrantResponse,
@@ -166,7 +168,7 @@ fn losses_json(answer: &v1::SetGrantResponse) -> Vec<Value> {
 }
 
 fn request(Grantee { name, project }: Grantee) -> v1::SetGrantRequest {
-    // As `stead deny` has it.
+    // Also accept the form `client/NAME`, which `stead deny` uses.
     let client = name.strip_prefix("client/").unwrap_or(&name).to_owned();
     v1::SetGrantRequest { client, project, ..Default::default() }
 }
@@ -175,7 +177,7 @@ async fn set(farm: &Reach, request: &v1::SetGrantRequest) -> Result<v1::SetGrant
     farm.ask("change the grant", request, ProjectsClient::set_grant).await
 }
 
-/// What would come of it.
+/// Previews the effect of a grant change without applying it.
 async fn tried(
     farm: &Reach,
     request: &v1::SetGrantRequest,

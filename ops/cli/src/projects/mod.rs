@@ -1,4 +1,5 @@
-//! `stead project`, `stead grant`, `stead secret` and `stead variable`: several teams on one farm.
+//! `stead project`, `stead grant`, `stead secret` and `stead variable`: manage the projects through
+//! which several teams share a farm.
 
 mod args;
 mod grants;
@@ -23,11 +24,11 @@ use crate::reach::Reach;
 use crate::text::{clean, count, full_ref, row, table};
 use crate::{events, out};
 
-/// Lists, makes, changes or removes projects.
+/// Lists, shows, checks, creates, changes or removes projects.
 ///
 /// # Errors
 ///
-/// [`Failure`] where no farm is named, or it refuses.
+/// [`Failure`] if no farm is selected or the farm rejects the request.
 pub(crate) async fn project(
     Project { verb, coordinated, json }: Project,
 ) -> Result<Ended, Failure> {
@@ -58,7 +59,8 @@ pub(crate) async fn project(
     Ok(if is_well { Ended::Success } else { Ended::FarmFailed })
 }
 
-/// `kept`: repositories that stay beside those that are named.
+/// Applies `settings` to a project, and connects any repositories of the form `FORGE:OWNER/NAME`.
+/// `kept` lists existing repositories to keep in addition to those in `settings`.
 async fn set(
     farm: &Reach,
     name: String,
@@ -122,7 +124,7 @@ pub(crate) async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure
     found.ok_or_else(|| Failure::usage(format!("project `{}` not found", clean(name))))
 }
 
-/// All that the caller may read.
+/// Fetches all projects that the caller may read.
 pub(crate) async fn all(farm: &Reach) -> Result<Vec<v1::Project>, Failure> {
     let (mut all, mut request) = (Vec::new(), v1::ListProjectsRequest::default());
     loop {
@@ -135,7 +137,7 @@ pub(crate) async fn all(farm: &Reach) -> Result<Vec<v1::Project>, Failure> {
     }
 }
 
-/// One page of them.
+/// Fetches one page of projects.
 async fn projects(
     farm: &Reach,
     request: &v1::ListProjectsRequest,
@@ -158,7 +160,7 @@ pub(crate) async fn sharing_warning(farm: &Reach) -> Option<String> {
 
 async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Project, Failure> {
     let Settings { slots, queued, requests, kept, .. } = settings;
-    // An empty word empties the list.
+    // An empty string clears the list, and an omitted option leaves the list unchanged.
     let list = |items: Vec<String>, full: fn(&str) -> String| {
         let all = items.iter().filter(|it| !it.is_empty()).map(|it| full(it));
         (!items.is_empty()).then(|| List { items: all.collect() })
@@ -238,7 +240,8 @@ fn as_json(it: &v1::Project) -> Value {
     })
 }
 
-/// The state of `stead run` is a farm, too, where it is named.
+/// Runs the closure on the selected farm, or on the state of `stead run` if `--data-dir` was
+/// passed.
 async fn with_farm(
     coordinated: &Coordinated,
     verb: impl AsyncFnOnce(&Reach) -> Result<(), Failure>,
@@ -254,7 +257,7 @@ fn rights(has: v1::Right, vouch: bool) -> String {
     right(has).unwrap_or_else(|| "none".to_owned()) + if vouch { ", vouch" } else { "" }
 }
 
-/// Rows below their heading, unless they were told as JSON.
+/// Prints the table, unless the caller has already printed the rows as JSON.
 fn print_table(rows: &[Vec<String>], json: bool, without: &str) -> Result<(), Failure> {
     if json { Ok(()) } else { out::table(rows, &[], without) }
 }

@@ -1,4 +1,4 @@
-//! The project that a source is put into, before it is submitted.
+//! Looks up or creates the project into which a source tree or a runner is uploaded.
 
 use steading_core::LEVEL_TENTH;
 use steading_model::Space;
@@ -10,12 +10,12 @@ use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
-/// What a submission says that an older farm would pass over.
+/// Features of a submission that an older farm would silently ignore.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Wanted {
-    /// The run is to be a stranger's.
+    /// The run must be untrusted.
     pub is_foreign: bool,
-    /// It is of a part of its pipeline.
+    /// The run includes only some of the workflow's jobs.
     pub is_part: bool,
 }
 
@@ -23,12 +23,14 @@ const RUNS_ALL: &str = "the farm does not support partial runs yet, and would ru
      workflow\n  \
      hint: upgrade all coordinators and run `stead cluster commit-upgrade`, or use `stead run`";
 
-/// Where the blobs of this project are, which is made by this if there is none. A farm from before
-/// projects has one place for all. `wanted`: none in `stead run`.
+/// Returns the project's cache namespace, and creates the project if it does not exist. A farm that
+/// predates projects has a single namespace.
+///
+/// `required` is set only by `stead submit`.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm refuses or stays away, or cannot do what is wanted.
+/// [`Failure`] if the farm is unreachable, rejects the request or lacks a required feature.
 pub(crate) async fn open(
     coordinators: &Coordinators,
     project: &str,
@@ -39,7 +41,7 @@ pub(crate) async fn open(
     let request = v1::OpenProjectRequest { name: name.to_owned() };
     let ask = |bound| coordinators.call(bound, &request, ProjectsClient::open_project);
     let opened = match ask(FIRST_ANSWER_MAX).await {
-        // The farm is there, and is waited for as a submission would.
+        // The farm is reachable but has no leader, so wait as long as a submission would.
         Err(status) if leader::is_not_leader(&status) => ask(AWAY_MAX).await,
         opened => opened,
     };
@@ -48,7 +50,8 @@ pub(crate) async fn open(
             return Err(Failure::usage(RUNS_ALL));
         }
         Ok(project) => {
-            // Its name may be mistyped. After `stead run` that command would go to another farm.
+            // Warn that the name may be a typo. Skip the warning for `stead run`, because the
+            // suggested command would apply to a different farm.
             if project.runs == 0 && !project.configured && wanted.is_some() {
                 may_be_mistyped(name);
             }
@@ -69,7 +72,7 @@ pub(crate) async fn open(
     }
 }
 
-/// Of a project that was made by being named.
+/// Prints a note that an implicitly created project may be the result of a typo.
 pub fn may_be_mistyped(name: &str) {
     if name != "default" {
         crate::out::tell(crate::offered::within(&format!(

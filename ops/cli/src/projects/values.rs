@@ -1,4 +1,5 @@
-//! `stead secret` and `stead variable`: what a project's workflows find in `secrets` and `vars`.
+//! `stead secret` and `stead variable`: manage the values that a project's workflows read from the
+//! `secrets` and `vars` contexts.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, IsTerminal as _, Read};
@@ -22,24 +23,25 @@ use crate::reach::Reach;
 use crate::signals::Signals;
 use crate::text::{clean, count, row};
 
-/// How long the rest of what is pasted may take to come, milliseconds.
+/// How long to wait for further pasted input after the first line, in milliseconds.
 const PASTE_MS: u16 = 100;
 
-/// Characters of a variable that a table shows.
+/// Maximum number of characters of a variable's value in the table.
 const SHOWN_MAX: usize = 30;
 
 /// Lists, sets or removes secrets.
 ///
 /// # Errors
 ///
-/// [`Failure`] where no farm is named, it refuses, or the value cannot be read.
+/// [`Failure`] if no farm is selected, the farm rejects the request, or the value cannot be read.
 pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, Failure> {
     let kind = ValueKind::Secret;
     let repeatable = matches!(verb, SecretVerb::Set { repeatable: true, .. });
     let (name, value, trusted_only) = match verb {
         SecretVerb::List => return list(&of, kind, environment).await.map(|()| Ended::Success),
         SecretVerb::Remove { name } => (name, None, None),
-        // A value on the command line would be in the shell's history: so is no name with one told back.
+        // Reject `NAME=VALUE`, which would leave the secret in the shell history. The error must
+        // not repeat the argument.
         SecretVerb::Set { name, .. } if name.contains('=') => {
             return Err(Failure::usage(
                 "the secret name must not contain `=`\n  \
@@ -64,7 +66,7 @@ pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<E
 ///
 /// # Errors
 ///
-/// [`Failure`] where no farm is named, or it refuses.
+/// [`Failure`] if no farm is selected or the farm rejects the request.
 pub(crate) async fn variable(Variable { verb, environment, of }: Variable) -> Result<(), Failure> {
     let kind = ValueKind::Variable;
     let (name, value) = match verb {
@@ -189,7 +191,8 @@ fn of_file(file: &Path) -> Result<String, Failure> {
     read.map_err(|error| Failure::usage(format!("cannot read `{}`: {error}", file.display())))
 }
 
-/// None: the person gave up.
+/// Reads a secret from stdin. On a terminal, prompts for one line with echo disabled. Returns
+/// `None` if the user interrupts the prompt.
 async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
     let read = match tcgetattr(io::stdin()).ok().filter(|_| io::stdin().is_terminal()) {
         None => blocking(|| bounded(io::stdin())).await,
@@ -201,7 +204,8 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
             eprint!("enter the value of {} (one line, input is hidden): ", clean(name));
             let line = blocking(|| io::stdin().lock().lines().next().unwrap_or(Ok(String::new())));
             let line = tokio::select! { line = line => Some(line), () = signals.next() => None };
-            // Further lines that were pasted, whole or not, must not reach the shell, nor be lost unsaid.
+            // Detect and discard any further pasted input, including an incomplete line. That input
+            // must not reach the shell, and the secret must not be silently truncated.
             unseen.local_flags.remove(LocalFlags::ICANON);
             tcsetattr(io::stdin(), SetArg::TCSANOW, &unseen).map_err(anyhow::Error::from)?;
             let stdin = io::stdin();
@@ -224,7 +228,7 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
     Ok(Some(line.unwrap_or(&text).to_owned()))
 }
 
-/// With room for the end of a line.
+/// Reads a value of at most `VALUE_BYTES_MAX` bytes, plus a trailing line ending.
 fn bounded(from: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if from.take(VALUE_BYTES_MAX as u64 + 3).read_to_end(&mut bytes)? > VALUE_BYTES_MAX + 2 {
@@ -247,7 +251,7 @@ fn runs(trusted_only: bool, repeatable: bool) -> String {
     format!("{runs}{}", if repeatable { " (repeatable)" } else { "" })
 }
 
-/// In the largest unit of which there is one.
+/// Formats an age in whole days, hours or minutes.
 fn age(ms: u64) -> String {
     let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute")];
     let unit = units.into_iter().find(|(unit_ms, _)| ms >= *unit_ms);

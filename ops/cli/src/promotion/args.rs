@@ -1,4 +1,4 @@
-//! What the verbs of promotion are told.
+//! Options for the release and deployment commands.
 
 use std::path::PathBuf;
 
@@ -136,7 +136,8 @@ pub struct Aliases {
     pub mail: Vec<String>,
 }
 
-// What is said of a request to deploy, if not yes.
+// Options of `stead approve` that confirm a deployment request or choose a decision other than
+// approval.
 #[derive(Args, Debug)]
 pub struct Word {
     /// Only proceed if the release to be deployed has this digest or digest prefix; skips the

@@ -1,4 +1,4 @@
-//! `stead environment`.
+//! `stead environment`: manages deployment environments and their rules.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +22,7 @@ use crate::out::tell_line;
 use crate::reach::Reach;
 use crate::text::{date, row, table_sparing};
 
-/// An environment as a file has it.
+/// An environment's definition in a YAML file for `stead environment apply`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Written {
@@ -96,7 +96,8 @@ async fn apply(
     policy: Option<v1::Policy>,
 ) -> Result<(), Failure> {
     let name = name.to_lowercase();
-    // A project that is not there yet has none; whether it may be made, the next call says.
+    // The project may not exist yet. The next request creates the project if the caller is allowed
+    // to.
     let known = match environments_of(farm, &of.project).await {
         Err(Failure::Usage(_)) => None,
         all => Some(all?),

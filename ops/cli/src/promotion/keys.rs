@@ -1,4 +1,4 @@
-//! The keys that sign releases, for `stead keys`.
+//! Exports and rotates the keys that sign releases, for `stead keys`.
 
 use steading_coordinator::signing::pem;
 use steading_proto::v1;

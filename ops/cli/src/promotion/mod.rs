@@ -1,4 +1,5 @@
-//! Build once, promote many: `stead environment`, `person`, `promote`, `rollback`, `release`, `verify` and `audit`.
+//! Commands for releases and deployments: `stead environment`, `approve`, `person`, `promote`,
+//! `rollback`, `release`, `verify` and `audit`.
 
 mod args;
 mod environments;
@@ -24,18 +25,18 @@ use crate::reach::Reach;
 use crate::text::clean;
 use crate::{out, watch};
 
-/// Asks for a release in an environment, and says which run does that.
+/// Starts a run that deploys a release to an environment, and prints the run's ID.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm does not answer, or refuses; so for all of these.
+/// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn promote(
     Promote { release, environment, how, of }: Promote,
 ) -> Result<Ended, Failure> {
     order(v1::PromoteRequest { environment, release, ..Default::default() }, how, of).await
 }
 
-/// Has an environment go back.
+/// Starts a run that rolls an environment back to an earlier release.
 pub(crate) async fn rollback(
     Rollback { environment, name, to, how, of }: Rollback,
 ) -> Result<Ended, Failure> {
@@ -44,7 +45,7 @@ pub(crate) async fn rollback(
     order(request, how, of).await
 }
 
-/// Prints the audit trail, oldest first.
+/// Prints the audit trail, oldest record first.
 pub(crate) async fn audit(
     Audit { since, project, seal, coordinated }: Audit,
 ) -> Result<(), Failure> {
@@ -52,7 +53,7 @@ pub(crate) async fn audit(
     let project = project.unwrap_or_default();
     let mut request = v1::ReadAuditRequest { project, since_ms: since, seal, ..Default::default() };
     let mut pages = Vec::new();
-    // What can be read is printed, also where the rest cannot.
+    // If a page cannot be read, still print the pages that were read before reporting the error.
     let read = async {
         loop {
             let page =
@@ -106,11 +107,12 @@ async fn environments_of(farm: &Reach, project: &str) -> Result<Vec<v1::Environm
     Ok(all.await?.environments)
 }
 
-/// The rollouts of which nobody knows what serves, a line each: of the first page of projects that the caller may read.
+/// Returns one line for each environment with a stuck rollout, in all projects that the caller may
+/// read. After a stuck rollout, the farm cannot determine which release is serving traffic.
 pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
     let mut lines = Vec::new();
     for project in crate::projects::all(farm).await? {
-        // It may be gone by now.
+        // Ignore errors, because the project may have been removed since it was listed.
         for it in environments_of(farm, &project.name).await.unwrap_or_default() {
             let is_stuck = |it: &v1::Rollout| it.phase() == v1::rollout::Phase::Stuck;
             if it.targets.iter().filter_map(|it| it.rollout.as_ref()).any(is_stuck) {
@@ -122,14 +124,14 @@ pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
     Ok(lines)
 }
 
-/// Whatever others wrote in them does nothing to a terminal.
+/// Prints lines without their control characters, because the lines contain text from other users.
 fn print(lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
     lines
         .into_iter()
         .try_for_each(|line| out::line(crate::offered::within(&clean(line.trim_end()))))
 }
 
-/// `request-7`, or 7.
+/// Parses a deployment request ID such as `request-7` or `7`.
 fn request_number(text: &str) -> Result<u64, Failure> {
     text.trim_start_matches("request-").parse().map_err(|_| {
         Failure::usage(format!(

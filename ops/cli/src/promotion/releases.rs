@@ -1,4 +1,4 @@
-//! `stead release`.
+//! `stead release`: lists, shows and downloads releases, and attaches their provenance to images.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::out;
 use crate::reach::Reach;
 use crate::text::{date, row, table_sparing};
 
-/// Lists, shows or fetches releases.
+/// Runs a `stead release` subcommand.
 pub(crate) async fn release(Release { verb, of }: Release) -> Result<(), Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let (named, page_size) = match &verb {
@@ -49,7 +49,7 @@ pub(crate) async fn release(Release { verb, of }: Release) -> Result<(), Failure
     if of.json { releases.iter().try_for_each(|it| out::line(json_of(it))) } else { print(lines) }
 }
 
-/// `named`: empty for the newest.
+/// Fetches the releases that match `named`, or the newest releases if `named` is empty.
 pub(super) async fn releases(
     farm: &Reach,
     project: &str,
@@ -110,7 +110,8 @@ async fn get(
             .into_iter()
             .filter(|it| !it.0.is_empty())
     {
-        // Mixed with others they would not be the release.
+        // Require an empty directory, because any extra file would make the directory differ from
+        // the release.
         if to.read_dir().is_ok_and(|mut it| it.next().is_some()) {
             return Err(Failure::usage(format!(
                 "`{}` is not empty\n  hint: choose another --dir",

@@ -1,4 +1,7 @@
-//! `stead verify`: whether the farm made this, and of what. Only bytes whose signature is good are read.
+//! `stead verify`: checks that the farm built a file, directory or image, and shows which source it
+//! was built from.
+//!
+//! A provenance statement is parsed only after its signature has been verified.
 
 use std::path::{Path, PathBuf};
 
@@ -19,10 +22,10 @@ use crate::text::{clean, full_ref};
 
 const ENDING: &str = ".intoto.jsonl";
 
-/// Largest file of envelopes or keys, bytes.
+/// Maximum size of a provenance or key file, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Exits with 1 where it is refused.
+/// Verifies the subject against its provenance. Exits with code 1 if verification fails.
 pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
     let ((sum, files), envelopes) =
         (sum_of(&args.subject).map_err(Failure::Usage)?, envelopes(&args).map_err(Failure::Usage)?);
@@ -82,7 +85,11 @@ pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
     Ok(Ended::RunFailed)
 }
 
-/// `files`: how many a folder has, which has to be the whole release.
+/// Checks a signed statement against the subject's digest and the command-line constraints, and
+/// returns the parsed statement.
+///
+/// `files` is the number of files if the subject is a directory. A directory must contain the whole
+/// release.
 fn judge(
     payload: &[u8],
     (sum, files): (&str, Option<usize>),
@@ -118,7 +125,8 @@ fn judge(
         "the release was not built by a trusted run, so anyone with the `run` permission in its \
          project could have built it; pass `--untrusted` to accept it"
     );
-    // The shared key has signed the releases of all projects.
+    // Check the project explicitly, because the farm's shared key has signed releases of all
+    // projects.
     let project = definition["internalParameters"]["project"].as_str().unwrap_or("(unknown)");
     ensure!(
         args.project.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(project)),
@@ -138,7 +146,8 @@ fn judge(
     Ok(it)
 }
 
-/// Whether the farm's own record, which no key can change, has this very statement.
+/// Whether the farm recorded a release with exactly this statement before `since_ms`. A stolen
+/// signing key cannot alter the farm's records.
 async fn was_made_before(
     farm: &Reach,
     (payload, statement): (&[u8], &Value),
@@ -185,7 +194,12 @@ fn told(statement: &Value, sum: &str) -> Vec<String> {
     ]
 }
 
-/// Of a file; of a folder's one file, or of the list of its files; or what an image's name says. With the number of a folder's files.
+/// Returns the subject's SHA-256 digest and, for a directory, its number of files.
+///
+/// - File: the digest of its contents.
+/// - Directory with one file: the digest of that file.
+/// - Other directory: the digest of its file list in `sha256sum` format.
+/// - Image: the digest in the image reference.
 fn sum_of(subject: &str) -> anyhow::Result<(String, Option<usize>)> {
     let (root, mut sums) = (Path::new(subject), Vec::new());
     let of_file = |path: &Path| {

@@ -1,4 +1,5 @@
-//! `stead approve` of requests, and `stead person`.
+//! `stead approve` for deployment requests, and `stead person`, which manages the approvers'
+//! identities.
 
 use std::io::{self, IsTerminal as _};
 
@@ -16,7 +17,8 @@ use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::text::{count, date};
 
-/// Shows a request, or those of a run, and says the word on what was shown.
+/// Shows a deployment request, or the open requests of a run, and submits the user's decision on
+/// exactly the requests that were shown.
 pub(crate) async fn vote(
     what: &str,
     commit: Option<String>,
@@ -42,7 +44,8 @@ pub(crate) async fn vote(
             && (it.number == number || run > 0 && it.run_id == run && it.stage != "deploys")
     };
     let all = environments_of(&farm, &of.project).await?;
-    // Of a run, what has no approvers waits for something else.
+    // When approving a whole run, skip requests that need no approvals. Those requests are waiting
+    // for another condition.
     let meant =
         all.iter().flat_map(|it| it.requests.iter().map(move |request| (&it.name, request)));
     let meant = Vec::from_iter(meant.filter(|it| {
@@ -123,7 +126,7 @@ pub(crate) async fn vote(
     Ok(())
 }
 
-/// Lists or changes persons.
+/// Lists persons, or adds or removes a person's linked identities.
 pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result<(), Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let set = async |person: v1::Person| {
@@ -186,7 +189,7 @@ pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result
     Ok(())
 }
 
-/// All that an approver is shown.
+/// Formats the details of a deployment request for an approver.
 pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String> {
     let run = if it.run_id > 0 { format!(", run-{}", it.run_id) } else { String::new() };
     let mut lines =
@@ -239,7 +242,7 @@ pub(super) fn stage(request: &v1::DeployRequest) -> &str {
     }
 }
 
-/// False where nobody is there to be asked.
+/// Prompts for confirmation. Returns `false` without prompting if stdin is not a terminal.
 async fn confirmed(what: &str) -> Result<bool, Failure> {
     if !io::stdin().is_terminal() {
         return Ok(false);

@@ -1,4 +1,7 @@
-//! What a job prints, without what would drive the reader's terminal: its title, its clipboard, its cursor. Colours stay, and end with their line.
+//! Removes terminal control sequences from job output, so that a job cannot change the user's
+//! window title, clipboard or cursor.
+//!
+//! Colours are kept, but are reset at the end of each line.
 
 use std::fmt::Write as _;
 
@@ -8,13 +11,14 @@ use crate::text::clean;
 
 const RESET: &str = "\x1b[0m";
 
-/// What the runner's marks begin with.
+/// The prefix of runner markers such as `##[group]`.
 const MARK: &[u8] = b"##[";
 
-/// So much of a line with a mark waits for its end, bytes.
+/// Maximum number of bytes buffered from an unfinished line that starts with a marker.
 const MARKED_BYTES_MAX: usize = 64;
 
-/// The word for the runner's mark that a line begins with, and the rest of it; none for the end of a group.
+/// Splits a line into a readable replacement for its leading marker and the rest of the line.
+/// Returns `None` for `##[endgroup]`, which is not displayed.
 pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
     const WORDS: [(&[u8], &str); 5] = [
         (b"##[group]", "▸ "),
@@ -27,17 +31,21 @@ pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
     (!line.starts_with(b"##[endgroup]")).then(|| marked.unwrap_or(("", line)))
 }
 
-/// Of a line that was drawn again and again, as by a progress bar, the last state that has something to read.
+/// Returns the last non-blank version of a line that was redrawn with carriage returns, as progress
+/// bars do.
 pub fn last_drawn(line: &[u8]) -> Vec<u8> {
     let mut states = line.rsplit(|byte| *byte == b'\r').map(only_colours);
     states.find(|(_, has_text)| *has_text).map(|(text, _)| text).unwrap_or_default()
 }
 
-/// A log for a terminal, which draws lines again by itself. Its parts may end within a letter or a control.
+/// A streaming filter for a log that is written directly to a terminal.
+///
+/// The filter keeps carriage returns, so that the terminal can redraw lines. A chunk may end in the
+/// middle of a character or a control sequence.
 pub struct Harmless {
     parser: Parser,
     kept: Kept,
-    /// The line so far, while it may be one with a mark.
+    /// The start of the current line, buffered while the line may still begin with a marker.
     begun: Option<Vec<u8>>,
 }
 
@@ -47,7 +55,7 @@ impl Harmless {
         Self { parser: Parser::new(), kept, begun: Some(Vec::new()) }
     }
 
-    /// What is to be shown of the next part.
+    /// Filters the next chunk and returns the bytes to display.
     pub fn pass(&mut self, part: &[u8]) -> Vec<u8> {
         let mut shown = Vec::with_capacity(part.len());
         for piece in part.split_inclusive(|byte| b"\r\n".contains(byte)) {
@@ -72,14 +80,16 @@ impl Harmless {
         shown
     }
 
-    /// What is held back of a line, and what ends its colours. A control that has no end takes nothing later along.
+    /// Ends the current line. Returns any buffered text and a colour reset, and discards an
+    /// unterminated control sequence so that it cannot swallow later output.
     pub fn end(&mut self) -> Vec<u8> {
         self.begin();
         let Kept { text, is_coloured, .. } = std::mem::replace(self, Self::new()).kept;
         (text + if is_coloured { RESET } else { "" }).into_bytes()
     }
 
-    /// Lets the beginning of the line go. Whether that is one to be shown.
+    /// Passes the buffered start of the line to the parser. Returns whether the line should be
+    /// displayed.
     fn begin(&mut self) -> bool {
         let begun = self.begun.take().unwrap_or_default();
         let Some((word, rest)) = in_words(&begun) else { return false };
@@ -89,16 +99,17 @@ impl Harmless {
     }
 }
 
-/// For a cell of a table: without colours too, and on one line.
+/// Removes all control sequences, including colours, and replaces line breaks with spaces. Used for
+/// table cells.
 pub fn plain(text: &str) -> String {
     let mut kept = Kept { passes: Passes::Nothing, ..Kept::default() };
     Parser::new().advance(&mut kept, text.replace(['\r', '\n'], " ").as_bytes());
     clean(&kept.text).into_owned()
 }
 
-/// And whether there is something to read in it.
+/// Removes all control sequences except colours. Also returns whether any visible text remains.
 fn only_colours(text: &[u8]) -> (Vec<u8>, bool) {
-    // The controls from 0x80 to 0x9f begin with 0xc2.
+    // In UTF-8, the C1 control characters U+0080 to U+009F start with the byte 0xc2.
     let may_control = |byte: &u8| byte.is_ascii_control() && *byte != b'\t' || *byte == 0xc2;
     if !text.iter().any(may_control) {
         return (text.to_vec(), !text.trim_ascii().is_empty());
@@ -111,13 +122,13 @@ fn only_colours(text: &[u8]) -> (Vec<u8>, bool) {
     (kept.text.into_bytes(), kept.has_text)
 }
 
-/// Which controls do.
+/// The control sequences that the filter keeps. Each level includes the previous levels.
 #[derive(Default, PartialEq, PartialOrd)]
 enum Passes {
     Nothing,
     #[default]
     Colours,
-    /// These, and what erases the line that the cursor is in.
+    /// Colours and "erase in line".
     Erasing,
 }
 

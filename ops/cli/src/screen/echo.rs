@@ -1,18 +1,20 @@
-//! Keeps a terminal from writing `^C`. Live lines leave the cursor in the last column, so that it would
-//! begin a new line, and the first of them would never be taken away.
+//! Stops the terminal from echoing `^C` while progress lines are shown.
+//!
+//! Progress lines leave the cursor in the last column. An echoed `^C` would wrap to a new line, and
+//! the topmost progress line would then never be erased.
 
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use nix::unistd::{getpgrp, tcgetpgrp};
 
-/// A terminal that does not spell out control keys until this is dropped. One that is left so by a
-/// killed process shows all else that is typed.
+/// Disables the terminal's `ECHOCTL` flag until dropped. If the process is killed first, the
+/// terminal still echoes all ordinary input.
 #[derive(Debug)]
 pub struct Plain(OwnedFd);
 
 impl Plain {
-    /// None where there is nothing to change, or it cannot be changed.
+    /// Disables `ECHOCTL`. Returns `None` if the flag is already off or cannot be changed.
     pub fn at(terminal: impl AsFd) -> Option<Self> {
         let terminal = terminal.as_fd().try_clone_to_owned().ok()?;
         spell_out(&terminal, false).map(|()| Self(terminal))
@@ -25,9 +27,9 @@ impl Drop for Plain {
     }
 }
 
-/// None where nothing was changed.
+/// Sets or clears `ECHOCTL`. Returns `None` if the flag was not changed.
 fn spell_out(terminal: &OwnedFd, wanted: bool) -> Option<()> {
-    // A process in the background would be stopped for it.
+    // A background process that changes terminal settings would be stopped by SIGTTOU.
     if tcgetpgrp(terminal).is_ok_and(|group| group != getpgrp()) {
         return None;
     }

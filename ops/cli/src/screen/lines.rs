@@ -1,35 +1,37 @@
-//! Log bytes into lines that name their job.
+//! Splits streamed log output into lines, and prefixes each line with its job's name.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::controls::{in_words, last_drawn};
 
-/// Longest line that is held back for its end, bytes: a job that never ends a line
-/// still shows what it prints.
+/// Maximum size of a buffered unfinished line, in bytes. Longer lines are printed in parts, so that
+/// output without newlines still appears.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// How long likewise: a question that waits for its answer tells why a job hangs.
+/// Maximum time that an unfinished line is buffered. A prompt without a newline can explain why a
+/// job hangs.
 const HELD_MAX: Duration = Duration::from_secs(10);
 
-/// What is shown of a line whose beginning was not read, characters.
+/// Maximum number of characters shown from a line whose start was not read.
 const END_CHARS_MAX: usize = 400;
 
-/// The unfinished lines of the streams of all jobs.
+/// Buffers the unfinished line of each log stream of each job.
 #[derive(Debug, Default)]
 pub struct Lines {
-    /// None where all of the line was shown before its end came.
+    /// The unfinished lines by (job, stream). `None` means that the line was flushed before its
+    /// newline arrived.
     unfinished: BTreeMap<(u64, u32), Option<Vec<u8>>>,
-    /// By job: since when something is held back, and none of its lines was shown.
+    /// For each job with buffered output, the time since which none of its lines has been printed.
     since: BTreeMap<u64, Instant>,
 }
 
 impl Lines {
-    /// Takes bytes in, and answers the lines that they finish, each with its prefix.
+    /// Appends log bytes, and returns the completed lines with `prefix` added.
     pub fn push(&mut self, prefix: &str, job: u64, stream: u32, data: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(data.len() + prefix.len() + 4);
         if !self.unfinished.contains_key(&(job, stream)) {
-            // A step begins: what the ones before it left unfinished they leave so.
+            // A new step has started, so flush the unfinished lines of the job's earlier steps.
             self.end_lines(&mut out, prefix, job);
         }
         let held = self.unfinished.entry((job, stream)).or_insert_with(|| Some(Vec::new()));
@@ -56,7 +58,7 @@ impl Lines {
         out
     }
 
-    /// What has been held back for too long by `now`, as lines.
+    /// Flushes the unfinished lines that have been buffered for longer than `FLUSH_TIMEOUT`.
     pub fn overdue(&mut self, now: Instant, prefix_of: impl Fn(u64) -> String) -> Vec<u8> {
         let (mut out, mut late) = (Vec::new(), self.since.clone());
         late.retain(|_, since| now.saturating_duration_since(*since) > HELD_MAX);
@@ -67,7 +69,7 @@ impl Lines {
         out
     }
 
-    /// What is left of the job's streams, as lines.
+    /// Flushes the job's unfinished lines and discards its buffers.
     pub fn finish(&mut self, prefix: &str, job: u64) -> Vec<u8> {
         let mut out = Vec::new();
         self.end_lines(&mut out, prefix, job);
@@ -93,15 +95,15 @@ fn write_line(out: &mut Vec<u8>, prefix: &str, line: &[u8]) {
     }
 }
 
-/// The last `lines_max` lines of what was read, and whether something came before them.
-/// `whole`: the bytes begin where the log does.
+/// Returns the last `lines_max` lines of `bytes`, and whether earlier output was omitted. `whole`
+/// is true if `bytes` starts at the beginning of the log.
 pub fn tail(bytes: &[u8], lines_max: usize, whole: bool) -> (String, bool) {
     let text = String::from_utf8_lossy(bytes);
     let lines: Vec<&str> = text.lines().collect();
     let from = lines.len().saturating_sub(lines_max);
     let drawn = |(at, line): (usize, &&str)| {
         let drawn = String::from_utf8_lossy(&last_drawn(line.as_bytes())).into_owned();
-        // The first line of a part is the end of one, unless it was drawn anew.
+        // The first line of a partial log is truncated, unless a carriage return redrew the line.
         match at == 0 && !whole && !line.contains('\r') {
             true => {
                 let begin = drawn.char_indices().nth_back(END_CHARS_MAX - 1).map_or(0, |it| it.0);

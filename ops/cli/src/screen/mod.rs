@@ -1,4 +1,5 @@
-//! Where a run shows itself: live lines on a terminal, plain lines elsewhere.
+//! Displays a run's progress. A terminal gets one live progress line per running job, and other
+//! outputs get plain lines.
 
 mod controls;
 mod echo;
@@ -17,18 +18,19 @@ pub use lines::{Lines, tail};
 
 use crate::text::{columns, folded};
 
-/// Most jobs that have a live line; a terminal has few more rows. The others are counted.
+/// Maximum number of progress lines, chosen to fit a small terminal. Further running jobs are shown
+/// as a count.
 const LIVE_LINES_MAX: usize = 16;
 
-/// Which stream people read.
+/// The stream that receives human-readable output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stream {
     Stdout,
-    /// With `--json`, stdout is for the program that asked.
+    /// Used with `--json`, which reserves stdout for the JSON output.
     Stderr,
 }
 
-/// What people see of a run.
+/// The output device for a run's progress.
 #[derive(Debug)]
 pub struct Screen {
     stream: Stream,
@@ -40,51 +42,53 @@ pub struct Screen {
 struct Live {
     bars: MultiProgress,
     jobs: BTreeMap<u64, Bar>,
-    /// How many jobs have no line of their own.
+    /// The last line, which counts the waiting jobs and the running jobs that have no progress
+    /// line.
     rest: ProgressBar,
     _echo: Option<echo::Plain>,
 }
 
 #[derive(Debug)]
 struct Bar {
-    /// None while all lines are taken.
+    /// The job's progress line, or `None` while all lines are in use.
     bar: Option<ProgressBar>,
     job: v1::Job,
     since: Instant,
 }
 
 impl Screen {
-    /// Live where the stream is a terminal that can do it.
+    /// Creates a screen that uses progress lines if the stream is a capable terminal.
     pub fn new(stream: Stream) -> Self {
         let terminal = match stream {
             Stream::Stdout => std::io::stdout().is_terminal(),
             Stream::Stderr => std::io::stderr().is_terminal(),
         };
         let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
-        // As no-color.org has it.
+        // See <https://no-color.org>.
         let has_colour =
             terminal && !dumb && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
         Self { stream, live: (terminal && !dumb).then(|| Live::new(stream)), has_colour }
     }
 
-    /// Plain lines whatever the stream is.
+    /// Creates a screen without progress lines or colours, even on a terminal.
     pub fn plain(stream: Stream) -> Self {
         Self { stream, live: None, has_colour: false }
     }
 
-    /// Jobs have live lines, so that the steps of those that succeed need none.
+    /// Whether the screen shows progress lines. If it does, successful steps are not printed
+    /// individually.
     pub fn is_live(&self) -> bool {
         self.live.is_some()
     }
 
-    /// Prints lines above what is live.
+    /// Prints text above the progress lines.
     pub fn print(&self, text: impl AsRef<[u8]>) {
         let text = text.as_ref();
         if text.is_empty() {
             return;
         }
         let write = || {
-            // A reader that went away, as `head` does, ends no run.
+            // Ignore write errors, so that a closed pipe does not abort the run.
             let _ = match self.stream {
                 Stream::Stdout => {
                     let mut out = std::io::stdout().lock();
@@ -99,12 +103,12 @@ impl Screen {
         }
     }
 
-    /// Prints one line above what is live.
+    /// Prints one line above the progress lines.
     pub fn line(&self, line: impl AsRef<str>) {
         self.print(format!("{}\n", line.as_ref()));
     }
 
-    /// The same for a sentence, which goes on below where the terminal is too narrow.
+    /// Like [`Self::line`], but wraps the text to the terminal's width.
     pub fn prose(&self, line: &str) {
         self.line(self.folded(line));
     }
@@ -116,7 +120,8 @@ impl Screen {
         }
     }
 
-    /// Prints lines that begin with the mark of a conclusion.
+    /// Prints job result lines, and colours their leading status symbols if the terminal supports
+    /// colour.
     pub fn verdicts(&self, lines: &str) {
         let lines = &self.folded(lines);
         match self.has_colour {
@@ -125,14 +130,14 @@ impl Screen {
         }
     }
 
-    /// A job runs, or moved on.
+    /// Adds or updates the progress line of a running job.
     pub fn job_runs(&mut self, job: &v1::Job) {
         if let Some(live) = &mut self.live {
             live.job_runs(job);
         }
     }
 
-    /// A job runs no more.
+    /// Removes a job's progress line.
     pub fn job_rests(&mut self, job: u64) {
         if let Some(live) = &mut self.live
             && let Some(bar) = live.jobs.remove(&job).and_then(|it| it.bar)
@@ -142,17 +147,17 @@ impl Screen {
         }
     }
 
-    /// Moves the clocks of the live lines on.
+    /// Redraws the progress lines with their current elapsed times.
     pub fn tick(&mut self, waiting: usize, running: usize, cancelling: bool) {
         if let Some(live) = &mut self.live {
             live.tick(waiting, running, cancelling);
         }
     }
 
-    /// Takes the live lines away.
+    /// Removes all progress lines and switches to plain output.
     pub fn clear(&mut self) {
         if let Some(live) = &self.live {
-            // A terminal that went away has nothing to clear.
+            // Ignore errors, because the terminal may have been closed.
             let _ = live.bars.clear();
         }
         self.live = None;
@@ -186,7 +191,7 @@ impl Live {
     }
 
     fn tick(&mut self, waiting: usize, running: usize, cancelling: bool) {
-        // Behind the spinner.
+        // Subtract two columns for the spinner.
         let room = columns(std::io::stdout()).min(columns(std::io::stderr())).saturating_sub(2);
         let mut lines = self.jobs.values().filter(|it| it.bar.is_some()).count();
         for Bar { bar, job, since } in self.jobs.values_mut() {

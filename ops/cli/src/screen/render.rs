@@ -1,4 +1,5 @@
-//! What the lines of a run say. Pure: jobs in, text out.
+//! Formats jobs, steps and annotations as lines of text. The functions in this module perform no
+//! I/O.
 
 use std::fmt::Write as _;
 
@@ -11,19 +12,20 @@ use super::controls::in_words;
 use crate::summary::mark;
 use crate::text::{clean, count, duration};
 
-/// Of so many steps of a job the cache's part is told; `stead explain` has all.
+/// Maximum number of steps per job whose cache hits or misses are listed. `stead explain` lists
+/// every miss.
 pub const STEPS_NAMED_MAX: usize = 3;
 
-/// Most files of a hint that are named.
+/// Maximum number of undeclared input files that a hint lists.
 const NAMED_MAX: usize = 20;
 
-/// Columns from which on a live line has room for why it waits.
+/// Minimum terminal width at which a progress line shows the full reason for a wait.
 const WIDE: usize = 110;
 
-/// Of `  12m34s`.
+/// Width reserved for the elapsed time, such as `  12m34s`.
 const CLOCK_CHARS: usize = 8;
 
-/// The end of a step: `build  step 2 Link … ok 1.2s (cached)`.
+/// Formats a step's result, such as `build  step 2 Link … ok 1.2s (cached)`.
 pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
     let ran = step.started_ms > 0 && step.finished_ms >= step.started_ms;
     let took = if ran { duration(step.finished_ms - step.started_ms) } else { String::new() };
@@ -42,7 +44,10 @@ pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
     format!("{}  {} … {}", clean(job), called(step.index, &step.name), words.join(" "))
 }
 
-/// What follows a step that was not executed. No failure is kept: it is that of a job which this one has waited for.
+/// The suffix for a step that this job did not execute.
+///
+/// Failures are never cached. A failed step that is marked as cached got its result from a
+/// concurrent job that ran the same step.
 pub const fn whence(is_cached: bool, has_failed: bool) -> &'static str {
     match (is_cached, has_failed) {
         (true, true) => "(shared with another job)",
@@ -51,7 +56,7 @@ pub const fn whence(is_cached: bool, has_failed: bool) -> &'static str {
     }
 }
 
-/// Where it waits for another job, that in words.
+/// Describes the wait if the step is waiting for another job.
 pub fn waits(step: &v1::StepProgress) -> Option<&'static str> {
     let what = match step.index {
         ..STAGES_FROM => "waiting for the same step in another job",
@@ -60,19 +65,19 @@ pub fn waits(step: &v1::StepProgress) -> Option<&'static str> {
     (step.status() == v1::step_progress::Status::Waiting).then_some(what)
 }
 
-/// The last step of a running job that has not ended.
+/// The last unfinished step of a running job.
 pub fn under_way(job: &v1::Job) -> Option<&v1::StepProgress> {
     let open = job.steps.iter().rfind(|step| step.status() != v1::step_progress::Status::Done);
     open.filter(|_| job.status() != v1::job::Status::Done)
 }
 
-/// How a step is called: by its number and name, a stage of its action by its name alone.
+/// Formats a step's number and name, such as `step 2 Link`. Pre- and post-steps have no number.
 pub fn called(index: u32, name: &str) -> String {
     let number = if index < STAGES_FROM { format!("step {} ", index + 1) } else { String::new() };
     number + &clean(name)
 }
 
-/// A step of a result as the progress of the running job would have told it.
+/// Converts a step's final result into the progress message that a running job would have sent.
 pub fn as_progress(step: &StepResult) -> v1::StepProgress {
     let conclusion: Option<Conclusion> = step.conclusion.parse().ok();
     v1::StepProgress {
@@ -87,7 +92,7 @@ pub fn as_progress(step: &StepResult) -> v1::StepProgress {
     }
 }
 
-/// The end of a job: `✓ build  1.5s, 3 steps (2 cached)`.
+/// Formats a job's result, such as `✓ build  1.5s, 1 step executed, 2 cached`.
 pub fn job_line(job: &v1::Job) -> String {
     let conclusion = job.conclusion().to_model();
     let mut line = format!("{} {}", mark(conclusion), clean(&job.name));
@@ -111,7 +116,8 @@ pub fn job_line(job: &v1::Job) -> String {
     line
 }
 
-/// Where on a farm a job has failed, if its steps are not to blame: that machine may be.
+/// Names the farm agent that ran a failed job, if the failure may have been caused by that machine
+/// instead of a step.
 pub fn agent_line(job: &v1::Job) -> Option<String> {
     let class = job.failure_class().to_model()?;
     let may_be_to_blame =
@@ -120,7 +126,7 @@ pub fn agent_line(job: &v1::Job) -> Option<String> {
     (may_be_to_blame && is_of_a_farm).then(|| format!("  agent: {}", clean(&job.agent)))
 }
 
-/// The same lines, of which the marks that they begin with are green, red or yellow.
+/// Colours the status symbol at the start of each line green, red or yellow.
 pub fn coloured(lines: &str) -> String {
     let colours =
         [(Conclusion::Success, 32), (Conclusion::Failure, 31), (Conclusion::Cancelled, 33)];
@@ -136,7 +142,8 @@ pub fn coloured(lines: &str) -> String {
         .collect()
 }
 
-/// The line of a job that runs: name, step, how long. In at most so many `columns`, for which names give way.
+/// Formats a running job's progress line with its name, current step and elapsed time. The names
+/// are shortened to fit `columns`.
 pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usize) -> String {
     let running = under_way(job);
     let why = running.and_then(waits).map(|why| if columns < WIDE { "waiting" } else { why });
@@ -150,14 +157,14 @@ pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usiz
     let _ = write!(end, "  {}", duration(elapsed_ms));
     let step =
         running.map_or_else(String::new, |step| format!("  {}", called(step.index, &step.name)));
-    // The clock grows, and the names are not to jump with it.
+    // Reserve a fixed width for the elapsed time, so that the names do not shift as the time grows.
     let room = columns.saturating_sub(end.len().max(CLOCK_CHARS));
     let name =
         shortened(&clean(&job.name), (room / 2).max(room.saturating_sub(step.chars().count())));
     format!("{name}{}{end}", shortened(&step, room.saturating_sub(name.chars().count())))
 }
 
-/// Without its middle: legs of a matrix differ at their ends.
+/// Shortens `text` by removing its middle, because the names of matrix jobs differ at the end.
 fn shortened(text: &str, chars_max: usize) -> String {
     let chars = Vec::from_iter(text.chars());
     if chars.len() <= chars_max {
@@ -167,13 +174,13 @@ fn shortened(text: &str, chars_max: usize) -> String {
     String::from_iter([&chars[..first], &['…'], &chars[chars.len() - last..]].concat())
 }
 
-/// Which step failed, and why.
+/// Formats a failed step's name and the reason for its failure.
 pub fn failed_line(step: &StepResult) -> String {
     format!("  {}: {}", called(step.index, &step.name), why(step))
 }
 
-/// What follows it: its last lines, and where the whole log is. `tail` is what the
-/// job printed.
+/// Formats the details below a failed step: its last log lines, any hints, and the command that
+/// prints the full log. `tail` is the end of the step's log.
 pub fn failed_step(
     step: &StepResult,
     (tail, cut): (&str, bool),
@@ -184,7 +191,7 @@ pub fn failed_step(
     if cut && is_shown {
         text.push_str("    …\n");
     }
-    // Why it failed stands above.
+    // Remove the log lines that repeat the failure reason, which is printed above.
     let end = format!("{PROCESS_FAILED} {}.\n", step.message);
     let lines = tail.strip_suffix(&end).unwrap_or(tail).lines();
     let lines = lines.filter(|it| is_shown && it.strip_prefix("##[error]") != Some(&step.message));
@@ -214,7 +221,7 @@ pub fn failed_step(
     text
 }
 
-/// Whether these last lines of a log say all that the annotation does.
+/// Whether `tail` already contains the annotation's full text.
 pub fn is_among(annotation: &Annotation, tail: &str) -> bool {
     let Annotation { level, message, file: None, title: None, .. } = annotation else {
         return false;
@@ -222,7 +229,7 @@ pub fn is_among(annotation: &Annotation, tail: &str) -> bool {
     tail.contains(&format!("##[{level}]{message}\n"))
 }
 
-/// The exit code or signal, and what the agent says of it.
+/// Describes a step's failure with its exit code or signal and the agent's message.
 fn why(step: &StepResult) -> String {
     let mut reasons = Vec::new();
     if let Some(signal) = step.signal {
@@ -233,7 +240,7 @@ fn why(step: &StepResult) -> String {
     } else if let Some(code) = step.exit_code {
         reasons.push(format!("exit code {code}"));
     }
-    // The agent's message may be the exit code again, in words.
+    // Do not repeat the exit code or signal if the agent's message already includes it.
     let known = reasons.first().is_some_and(|reason| step.message.contains(reason.as_str()));
     if known {
         reasons.clear();
@@ -244,7 +251,8 @@ fn why(step: &StepResult) -> String {
     if reasons.is_empty() { step.outcome.clone() } else { reasons.join(": ") }
 }
 
-/// An annotation as compilers print theirs: `build: warning: src/a.c:3:4: unused variable`.
+/// Formats an annotation like a compiler diagnostic:
+/// `build: warning: src/a.c:3:4: unused variable`.
 pub fn annotation_line(job: &str, annotation: &Annotation) -> String {
     let mut line = format!("{}: {}: ", clean(job), clean(&annotation.level));
     if let Some(file) = &annotation.file {
@@ -257,7 +265,7 @@ pub fn annotation_line(job: &str, annotation: &Annotation) -> String {
     if let Some(title) = &annotation.title {
         let _ = write!(line, "{}: ", clean(title));
     }
-    // Of several lines the later ones are set in, so that they cannot pass for ours.
+    // Indent continuation lines, so that a job cannot make them look like output from `stead`.
     let message: Vec<_> = annotation.message.lines().map(clean).collect();
     line.push_str(&message.join("\n    "));
     line
@@ -271,7 +279,8 @@ pub fn executed_again(result: &JobResult) -> impl Iterator<Item = String> {
     told.map(|step| format!("{}: {}", called(step.index, &step.name), clean(&step.message)))
 }
 
-/// Which steps were found in the cache, and how long it took who executed them: `cached: Build, Link; that saved 12.0s`.
+/// Lists a job's cached steps and the time that the cache saved, such as
+/// `cached: Build, Link; saved 12.0s`.
 pub fn cached_line(result: &JobResult) -> Option<String> {
     let cached = || result.steps.iter().filter(|step| step.cached && step.outcome != "failure");
     let named = |step: &StepResult| {

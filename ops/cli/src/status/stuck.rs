@@ -15,20 +15,21 @@ use crate::reach::Reach;
 use crate::text::{clean, count};
 use crate::{explain, runs};
 
-/// The newest runs that are looked at, and for how long. In the second half of that no other is begun with.
+/// Number of recent runs to check, and the timeout for the whole check. No further run is checked
+/// after half of the timeout has passed.
 const RUNS_MAX: u32 = 200;
 pub(super) const LOOK_MAX: Duration = Duration::from_secs(3);
 
-/// The jobs of the newest open runs that no agent that is known could take.
+/// Returns the jobs of recent unfinished runs that no known agent can run.
 pub(super) async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failure> {
     let began = Instant::now();
     let request = v1::ListRunsRequest { page_size: RUNS_MAX, open: true, ..Default::default() };
     let runs = runs::listed(reach, request).await?;
     let open = runs.iter().filter(|run| run.conclusion() == v1::Conclusion::Unspecified);
-    // A stranger must not be able to ring the operator's bell.
+    // Skip untrusted runs, so that a pull request from a fork cannot trigger an alert.
     let open = open.filter(|run| run.trust() != v1::Trust::Foreign);
     let mut found = Vec::new();
-    // Those of the oldest have waited longest.
+    // Check the oldest runs first, because their jobs have waited longest.
     let mut open = open.rev().map(|run| RunId::from_counter(run.run_id));
     for id in open.by_ref() {
         let jobs = explain::jobs(reach, id, String::new()).await?;
@@ -46,7 +47,8 @@ pub(super) async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanatio
     Ok(found)
 }
 
-/// Tells of them. What holds up those that pools grow for is told of the pools.
+/// Summarizes the stuck jobs in one line. Jobs that wait for a pool to scale up are reported as
+/// pool problems instead.
 pub(super) fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], arguments: &str) -> Option<String> {
     let ((run, job), jobs) = (stuck.first()?, count(stuck.len() as u64, "job"));
     let (name, why) = (clean(&job.name), clean(&job.state));

@@ -1,4 +1,4 @@
-//! Which repository a tree is of, by the remote of its git.
+//! Determines the repository's name and URL from the Git remote of the source directory.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,7 +7,8 @@ use steading_cas::source::GitDirs;
 
 use crate::{find, played};
 
-/// `owner/name` of the tree: what its remote says, else `local/FOLDER`.
+/// The repository's `owner/name` according to its remote URL, or `local/DIRECTORY` if there is no
+/// usable remote.
 pub(super) fn repository(source: &Path, remote: Option<&str>) -> String {
     remote.and_then(name_of).unwrap_or_else(|| {
         let folder = source.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -15,12 +16,13 @@ pub(super) fn repository(source: &Path, remote: Option<&str>) -> String {
     })
 }
 
-/// The name of the remote that stands for the forge.
+/// The name of the Git remote that points to the forge. Defaults to `origin`.
 pub(super) fn name(source: &Path) -> String {
     section(source).map_or_else(|| "origin".to_owned(), |(name, _)| name)
 }
 
-/// The name and the settings of `origin` in the tree's repository, else of its only remote, else of `upstream`.
+/// Returns the name and the config section of the forge's remote. This is the only remote if there
+/// is just one, and otherwise `origin` or `upstream`.
 fn section(source: &Path) -> Option<(String, String)> {
     let config = GitDirs::of(find::repository_of(source)?).common.join("config");
     let config = std::fs::read_to_string(config).ok()?;
@@ -34,7 +36,8 @@ fn section(source: &Path) -> Option<(String, String)> {
     Some((name.to_owned(), section.to_owned()))
 }
 
-/// The URL of that remote.
+/// The URL of the forge's remote, with SSH aliases and `insteadOf` shorthands resolved where
+/// necessary.
 pub(super) fn remote(source: &Path) -> Option<String> {
     let (name, section) = section(source)?;
     let url = section
@@ -49,14 +52,15 @@ pub(super) fn remote(source: &Path) -> Option<String> {
         let on_github = resolved.flatten().filter(|it| it.starts_with("https://github.com/"));
         return on_github.or_else(|| Some(url.to_owned()));
     }
-    // It may be short for another by `url.BASE.insteadOf`, where people keep tokens, too.
+    // The URL may be a shorthand defined by `url.BASE.insteadOf`. The expanded URL may contain a
+    // token, which must be removed.
     let long = played::git(source, &["remote", "get-url", "--", &name]);
     let long = long.as_deref().map_or(url, str::trim);
     let long = Some(url_of(long)).filter(|it| !it.is_empty()).or_else(|| resolve_alias(long));
     long.filter(|it| !it.contains(['?', '@'])).or_else(|| Some(url.to_owned()))
 }
 
-/// The last two parts of a URL's path.
+/// Returns the last two path components of a URL as `owner/name`.
 pub(crate) fn name_of(url: &str) -> Option<String> {
     let path = url.trim_end_matches('/').trim_end_matches(".git");
     let mut parts = path.rsplit(['/', ':', '@']);
@@ -64,8 +68,10 @@ pub(crate) fn name_of(url: &str) -> Option<String> {
     (!name.is_empty() && !owner.is_empty()).then(|| format!("{owner}/{name}"))
 }
 
-/// Where jobs find the repository. They have no keys of the person's, but may have a token: so
-/// what goes by ssh goes by https for them. Empty where only the person's own settings know the host.
+/// Converts a remote URL into a URL that jobs can use, without credentials.
+///
+/// SSH URLs become HTTPS URLs, because jobs do not have the user's SSH keys but may have a token.
+/// Returns an empty string if the host is an alias from the user's SSH configuration.
 pub(crate) fn url_of(remote: &str) -> String {
     let of_host = |host: &str, path: &str| match host.contains('.') {
         true => format!("https://{host}{path}"),

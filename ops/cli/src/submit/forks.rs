@@ -10,14 +10,15 @@ use crate::args::Trust;
 use crate::guest::variable;
 use crate::submission::{name_of, url_of};
 
-/// Set only for a pull request from a fork.
+/// Environment variables that are set only for a pull request from a fork.
 const FORK_FLAGS: [&str; 3] = [
     "CHANGE_FORK",               // Jenkins multibranch pipelines
     "CIRCLE_PR_REPONAME",        // CircleCI
     "SYSTEM_PULLREQUEST_ISFORK", // Azure Pipelines
 ];
 
-/// A pull request's source repository, and the repository that is built.
+/// Pairs of environment variables: a pull request's source repository, and the repository that is
+/// being built.
 const REPOSITORIES: [(&str, &str); 8] = [
     ("CI_MERGE_REQUEST_SOURCE_PROJECT_ID", "CI_MERGE_REQUEST_PROJECT_ID"),
     ("CI_EXTERNAL_PULL_REQUEST_SOURCE_REPOSITORY", "CI_EXTERNAL_PULL_REQUEST_TARGET_REPOSITORY"),
@@ -30,7 +31,8 @@ const REPOSITORIES: [(&str, &str); 8] = [
     ("gitlabSourceRepoHttpUrl", "gitlabTargetRepoHttpUrl"),
 ];
 
-/// Set for every pull request. They decide only if nothing names the source repository.
+/// Environment variables that are set for every pull request. They are used only if no variable
+/// names the source repository.
 const PULL_REQUEST_FLAGS: [&str; 8] = [
     "GITHUB_HEAD_REF",
     "CI_MERGE_REQUEST_PROJECT_ID",
@@ -42,10 +44,11 @@ const PULL_REQUEST_FLAGS: [&str; 8] = [
     "gitlabMergeRequestIid",
 ];
 
-/// The payload file of GitHub, Gitea and Forgejo Actions.
+/// Environment variable with the path of the event payload in GitHub, Gitea and Forgejo Actions.
 const EVENT_PATH: &str = "GITHUB_EVENT_PATH";
 
-/// Why the submission must be untrusted, if the environment shows that. `trust` is `--trust`.
+/// Returns the reason why the submission must be untrusted, if the environment shows one. `trust`
+/// is the value of `--trust`.
 pub(super) fn distrust(trust: Option<Trust>) -> Option<String> {
     let flag = |name: &&str| variable(name).is_some_and(|it| !it.eq_ignore_ascii_case("false"));
     let fork = |name| {
@@ -70,7 +73,7 @@ pub(super) fn distrust(trust: Option<Trust>) -> Option<String> {
         is_source_known = true;
     }
     let name = PULL_REQUEST_FLAGS.into_iter().find(flag)?;
-    // Gerrit sets the number of a change also for the build that follows its merge.
+    // Gerrit also sets the change number for the build that runs after the change is merged.
     let is_merged = variable("GERRIT_EVENT_TYPE").is_some_and(|it| it == "change-merged");
     (!is_source_known && !is_merged && trust.is_none()).then(|| {
         format!(

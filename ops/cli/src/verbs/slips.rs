@@ -1,4 +1,4 @@
-//! What is said to bad usage, where clap's own words lead nowhere.
+//! Improves clap's error messages for common usage mistakes.
 
 use std::ffi::OsStr;
 
@@ -8,7 +8,7 @@ use clap::{Args as _, CommandFactory as _};
 use super::Cli;
 use crate::args::Host;
 
-/// What people know from `act`, and how it is said here.
+/// Options of `act`, each with a hint about the equivalent in `stead`.
 const OF_ACT: [(&[&str], &str); 7] = [
     (&["-W", "--workflows"], "pass the file or directory as an argument, as in `stead run ci.yml`"),
     (&["-e", "--eventpath"], "use `--event NAME --event-payload FILE`"),
@@ -25,10 +25,15 @@ const OF_ACT: [(&[&str], &str); 7] = [
     ),
 ];
 
-/// Says so where `stead submit` got an option of `stead run`: clap would suggest one that is spelt alike.
-/// And which words there are, to who guessed one.
+/// Rewrites a parse error for the subcommand `subcommand`.
+///
+/// - Adds hints for options of `act`, and lists the valid subcommands after an unknown one.
+/// - Hides values that may be secrets.
+/// - Explains that an option of `stead run` does not apply to `stead submit`, where clap would only
+///   suggest a similar spelling.
 pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
-    // No file or run begins with a dash.
+    // Remove clap's tip about passing `--` before a value. File names and run IDs do not start with
+    // a dash, although search terms can.
     let tips = error.get(ContextKind::Suggested).map(ToString::to_string).unwrap_or_default();
     if tips.contains("as a value, use '--") && verb != "search" {
         error.remove(ContextKind::Suggested);
@@ -38,7 +43,7 @@ pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    // No rule finds the password in every place that is malformed.
+    // Hide the whole value, because a password cannot be located reliably in a malformed URL.
     let value = error.get(ContextKind::InvalidValue).map(ToString::to_string).unwrap_or_default();
     if said.starts_with("--actions ") && value.contains([':', '@']) {
         error.insert(ContextKind::InvalidValue, ContextValue::String("***".to_owned()));

@@ -1,10 +1,9 @@
-//! Whether systems that start it say what it takes.
+//! Tests that the Kubernetes manifests and systemd units in `ops` pass valid arguments to `stead`.
 
 use clap::Parser as _;
 
 use super::Cli;
 
-/// The arguments in what `ops` has for systems that start it.
 #[test]
 fn manifests_and_units_say_only_what_it_takes() {
     let read = |path: &str| {

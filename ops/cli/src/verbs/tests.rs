@@ -1,3 +1,5 @@
+//! Tests for argument parsing, help text and usage hints.
+
 use clap::CommandFactory;
 
 use super::*;

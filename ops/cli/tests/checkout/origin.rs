@@ -1,4 +1,5 @@
-//! Checkouts whose `origin` or local clone has work that the other lacks.
+//! Tests checkouts when the local clone and its `origin` remote each have changes that the other
+//! lacks.
 
 use super::{commit, git, pipeline, repository};
 use crate::support::{Place, Said};
@@ -35,7 +36,7 @@ fn a_checkout_with_a_ref_never_drops_local_work() {
     clone.push_from_elsewhere("a", "theirs");
     clone.place.write("b", "uncommitted\n");
     clone.run().ended(0).said("has moved on `origin`").said("| has theirs uncommitted");
-    // The event of `stead promote` and `stead rollback` has a `release`.
+    // The events of `stead promote` and `stead rollback` contain a `release` object.
     clone.place.write(".git/event.json", r#"{"release": {"name": "Roll back"}}"#);
     clone.place.replace("ci.yml", "on: push", "on: [push, workflow_dispatch]");
     let rollback =
@@ -45,7 +46,7 @@ fn a_checkout_with_a_ref_never_drops_local_work() {
     clone.run().ended(1).said("cannot be combined with the run's uncommitted changes");
     commit(&clone.place, "diverged");
     clone.run().ended(1).said("cannot be combined with the run's unpushed commits");
-    // Nobody has pushed since this fetch.
+    // After this fetch, `origin` has no commits that the clone has not seen.
     git(&clone.place, &["fetch", "-q"]);
     clone.place.write("b", "edited\n");
     clone.run().ended(0).said("| has mine edited");
@@ -102,7 +103,7 @@ fn a_step_that_fetches_branches_to_compare_them_sees_unpushed_commits() {
     git(&clone.place, &["push", "-q", "origin", "topic"]);
     clone.commit("b", "first");
     clone.commit("c", "second");
-    // The commands of `dorny/paths-filter`.
+    // These are the Git commands that `dorny/paths-filter` runs.
     let steps = "- uses: actions/checkout@v6
         - run: git fetch --no-tags --depth=100 origin main topic
         - run: echo changed $(git diff --name-only refs/remotes/origin/main...refs/remotes/origin/topic).";
@@ -155,7 +156,8 @@ fn a_second_checkout_drops_the_ssh_command_of_the_first() {
     clone.run().ended(0);
 }
 
-/// A clone whose `main` and `v1.0` are pushed. Git ignores its workflow.
+/// A clone that has pushed `main` and `v1.0` to a local bare repository. The workflow file is
+/// excluded from Git.
 struct Cloned {
     place: Place,
     forge: Place,
@@ -188,7 +190,8 @@ impl Cloned {
         git(&other, &["push", "-q"]);
     }
 
-    /// `--host-env` lets jobs reach the forge in the machine's temporary directory.
+    /// Runs the workflow with `--host-env`, which lets jobs reach the remote in the host's
+    /// temporary directory.
     fn run(&self) -> Said {
         self.place.run(&["run", "ci.yml", "--verbose", "--host-env"])
     }

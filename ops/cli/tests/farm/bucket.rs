@@ -1,4 +1,4 @@
-//! A farm whose object store is a bucket on a real S3 server.
+//! Tests a farm whose object store is a bucket on a real S3 server.
 
 use steading_capabilities::tool;
 

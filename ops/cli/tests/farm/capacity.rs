@@ -1,4 +1,4 @@
-//! No job can fill the farm's storage or cost another project its data.
+//! Tests that a job cannot fill the farm's storage or evict another project's data.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,13 @@ use crate::support::{Place, Said, seen_by_jobs};
 /// How long a test waits for the farm before it fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The smallest store that a coordinator accepts.
+/// Configuration with the smallest blob store that a coordinator accepts (64 MiB).
 const SMALL_STORE: &str = r#"{"store_bytes_max": 67108864}"#;
 
 #[test]
 fn a_live_log_gives_way_before_the_disk_is_low_and_is_reported_as_truncated() {
     let (place, shared) = (Place::empty(), seen_by_jobs());
-    // The disk is just above its low threshold.
+    // Set the low-disk threshold just below the disk's current free space.
     let disk = nix::sys::statvfs::statvfs(place.path()).unwrap();
     let low = disk.blocks_available() * disk.fragment_size() / 10 * 9;
     let config = format!(r#"{{"disk_low_bytes": {low}}}"#);
@@ -45,7 +45,7 @@ fn a_log_larger_than_the_local_store_is_kept_whole_in_the_object_store() {
     place.write("p.yml", workflow(&format!("{{run: '{print}'}}")));
     stead(&farm, &place, "submit p.yml").ended(0);
     until(|| stead(&farm, &place, "runs"), |it| it.out.contains("success"));
-    // Like another coordinator, this one now has no live copy.
+    // Delete the live log files to simulate a different coordinator.
     farm.kill_coordinator();
     std::fs::remove_dir_all(farm.place.path().join("coordinator/logs")).unwrap();
     let config = place.path().join("config.json");

@@ -1,4 +1,4 @@
-//! A forge for tests: repositories of actions in a folder.
+//! A fake forge that publishes actions as Git repositories in a local directory.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,16 +8,18 @@ use steading_capabilities::skip;
 
 use super::{Place, Said};
 
-/// Stands for node, where actions are shell scripts, so that no machine lacks anything.
+/// A fake `node` that runs actions as shell scripts, so that tests work on machines without
+/// Node.js.
 const NODE: &str = "#!/bin/sh\n[ \"$1\" = --version ] && echo v24.0.0 && exit\n. \"$1\"\n";
 
-/// A folder of repositories, and a pipeline that uses them.
+/// A directory of action repositories, with helpers to run workflows that use them.
 pub struct Forge {
     pub place: Place,
 }
 
 impl Forge {
-    /// None, and the reason on stdout, where this machine has no node.
+    /// Creates an empty forge. Returns `None` and records a skip if Node.js 20 or later is not
+    /// installed.
     pub fn new() -> Option<Self> {
         let version = Command::new("node").arg("--version").output();
         let version = version.map(|said| String::from_utf8_lossy(&said.stdout).into_owned());
@@ -31,7 +33,7 @@ impl Forge {
         Some(Self { place: Place::empty() })
     }
 
-    /// Commits the files to the repository and tags them.
+    /// Commits `files` to `repository` and points `tag` at the new commit.
     pub fn publish(&self, repository: &str, tag: &str, files: &[(&str, &str)]) {
         let folder = format!("forge/{repository}");
         for (name, text) in files {
@@ -48,32 +50,33 @@ impl Forge {
         }
     }
 
-    /// Runs a pipeline of one job `a` with these keys, whose actions are shell scripts.
+    /// Runs a workflow with one job, `a`, that has the YAML keys in `job`. Node.js actions run as
+    /// shell scripts through the fake `node`.
     pub fn run_job(&self, job: &str) -> Said {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    {job}\n");
         self.place.write("src/p.yml", text);
         let node = self.fake_node();
         let source = format!("*={}", self.place.path().join("forge").display());
         let words = ["run", "src/p.yml", "--source", "src", "--data-dir", "data", "--verbose"];
-        // What the actions write for the test lies in the machine's `/tmp`.
+        // `--host-env` lets the actions write files for the test in the host's `/tmp`.
         let actions = ["--actions", &source, "--node", &node, "--host-env"];
         self.place.run(&[&words[..], &actions].concat())
     }
 
-    /// The path of a `node` that takes actions for shell scripts.
+    /// Installs the fake `node`, which runs actions as shell scripts, and returns its path.
     pub fn fake_node(&self) -> String {
         let node = self.place.write("node", NODE);
         std::fs::set_permissions(&node, Permissions::from_mode(0o755)).unwrap();
         node.display().to_string()
     }
 
-    /// Runs a pipeline of these steps.
+    /// Runs a workflow with one job that has the given steps.
     pub fn run(&self, steps: &str) -> Said {
         let head = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n";
         self.run_pipeline(&format!("{head}{steps}"))
     }
 
-    /// What a tag of a repository stands for now.
+    /// Returns the commit that `tag` currently points to in `repository`.
     pub fn commit_of(&self, repository: &str, tag: &str) -> String {
         let folder = self.place.path().join("forge").join(repository);
         let said = Command::new("git").args(["rev-parse", tag]).current_dir(folder).output();
@@ -84,12 +87,12 @@ impl Forge {
         self.run_file("p.yml", text)
     }
 
-    /// Likewise, but its steps see the forge's folder.
+    /// Like `run_pipeline`, but the steps can access the forge's directory.
     pub fn run_beside(&self, text: &str) -> Said {
         self.run_with("p.yml", text, &["--host-env"])
     }
 
-    /// Runs a pipeline that stands in this file of the source.
+    /// Writes the workflow to `file` in the source directory and runs the workflow.
     pub fn run_file(&self, file: &str, text: &str) -> Said {
         self.run_with(file, text, &[])
     }
@@ -103,7 +106,7 @@ impl Forge {
     }
 }
 
-/// Each of the texts is said, in this order.
+/// Asserts that stdout contains all `texts` in the given order.
 pub fn check_order(said: &Said, texts: &[&str]) {
     let mut from = 0;
     for text in texts {

@@ -1,4 +1,4 @@
-//! Runs the real `stead` on temporary copies of examples.
+//! Test helpers that run the real `stead` binary in temporary directories and check its output.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
@@ -11,12 +11,12 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-/// A folder of its own for one test, which is gone afterwards.
+/// A temporary directory for one test, deleted on drop.
 pub struct Place {
     dir: tempfile::TempDir,
 }
 
-/// How a command ended, and what it said.
+/// The exit code, stdout and stderr of a finished command.
 pub struct Said {
     pub code: Option<i32>,
     pub out: String,
@@ -24,12 +24,12 @@ pub struct Said {
 }
 
 impl Place {
-    /// An empty folder.
+    /// Creates an empty temporary directory.
     pub fn empty() -> Self {
         Self { dir: tempfile::tempdir().unwrap() }
     }
 
-    /// A copy of an example, without the state that a run may have left in it.
+    /// Copies the named example project, without any state left by earlier runs.
     pub fn example(name: &str) -> Self {
         let place = Self::empty();
         let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(name);
@@ -37,7 +37,8 @@ impl Place {
         place
     }
 
-    /// Makes repositories of an example's own actions, and says what `--actions` wants for them.
+    /// Publishes the example's bundled actions as local Git repositories, and returns the matching
+    /// `--actions` value.
     pub fn publish(&self) -> String {
         let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
         let mut publish = Command::new(examples.join("publish.sh"));
@@ -50,7 +51,7 @@ impl Place {
         self.dir.path()
     }
 
-    /// Writes a file, and the folders that it lies in.
+    /// Writes a file, creating its parent directories, and returns its path.
     pub fn write(&self, name: &str, text: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path().join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -58,7 +59,7 @@ impl Place {
         path
     }
 
-    /// Changes a file.
+    /// Replaces every `old` with `new` in a file. Panics if the file does not contain `old`.
     pub fn replace(&self, name: &str, old: &str, new: &str) {
         let path = self.path().join(name);
         let text = std::fs::read_to_string(&path).unwrap();
@@ -66,7 +67,8 @@ impl Place {
         std::fs::write(&path, text.replace(old, new)).unwrap();
     }
 
-    /// `stead` in this folder.
+    /// Builds a `stead` command that runs in this directory and ignores the user's own Steading
+    /// settings.
     pub fn stead(&self, words: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
         command.args(words).current_dir(self.path()).stdin(Stdio::null());
@@ -76,12 +78,13 @@ impl Place {
         }
         // The tests themselves may run for a pull request from a fork.
         command.env_remove("GITHUB_EVENT_PATH").env_remove("GITHUB_HEAD_REF");
-        // What somebody logged into here is none of a test's.
+        // Hide the user's own farm logins from the test.
         command.env("XDG_CONFIG_HOME", self.path().join("config"));
         command
     }
 
-    /// Runs `stead` in this folder to its end.
+    /// Runs `stead` in this directory to completion. Fails the test if `stead` panics or is killed
+    /// by a signal.
     pub fn run(&self, words: &[&str]) -> Said {
         let output = self.stead(words).output().unwrap();
         assert_eq!(output.status.signal(), None, "stead {words:?} died of a signal");
@@ -100,18 +103,18 @@ impl Said {
         }
     }
 
-    /// The one JSON object on stdout.
+    /// Parses stdout as a single JSON value.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self}"))
     }
 
-    /// Fails the test unless it ended so.
+    /// Asserts that the command exited with `code`.
     pub fn ended(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         self
     }
 
-    /// Fails the test unless it said so, on either stream.
+    /// Asserts that stdout or stderr contains `text`.
     pub fn said(self, text: &str) -> Self {
         assert!(self.out.contains(text) || self.err.contains(text), "no `{text}` in {self}");
         self
@@ -139,7 +142,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A port for a server to come. It stays bound, and nobody listens: the kernel gives it to nobody who asks for any.
+/// Reserves a port for a server that starts later. The socket stays bound without listening, so the
+/// kernel does not assign the port to anyone else as an ephemeral port.
 pub fn kept_port() -> u16 {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -147,7 +151,8 @@ pub fn kept_port() -> u16 {
     Box::leak(Box::new(socket)).local_addr().unwrap().port()
 }
 
-/// Waits until each of the texts is a line of stdout, does something, and waits for the end.
+/// Waits until the child's stdout contains all `texts`, calls `then`, and waits for the child to
+/// exit.
 pub fn wait_for(mut child: Child, texts: &[&str], then: impl FnOnce()) -> Said {
     let mut out = BufReader::new(child.stdout.take().unwrap());
     let (mut seen, mut line) = (String::new(), String::new());
@@ -161,7 +166,8 @@ pub fn wait_for(mut child: Child, texts: &[&str], then: impl FnOnce()) -> Said {
     Said { out: seen, ..Said::of(child.wait_with_output().unwrap()) }
 }
 
-/// A folder that jobs see as it is. They have their own `/tmp` and `/var/tmp`, where a clone may lie.
+/// Creates a temporary directory that jobs can see. Jobs have a private `/tmp` and `/var/tmp`, so
+/// the home directory is used if Cargo's target directory is under either path.
 pub fn seen_by_jobs() -> tempfile::TempDir {
     let built = std::fs::canonicalize(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let is_hidden = ["/tmp", "/var/tmp"].iter().any(|it| built.starts_with(it));

@@ -1,4 +1,4 @@
-//! A registry with one image, on loopback.
+//! A minimal OCI registry that serves one image on the loopback interface.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -12,7 +12,8 @@ use serde_json::json;
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const UNKNOWN: &str = r#"{"errors": [{"code": "MANIFEST_UNKNOWN", "message": "unknown"}]}"#;
 
-/// Serves a folder as the image `it:1`, until the test's process ends. Returns its address.
+/// Serves the directory `root` as the image `it:1` until the test process exits. Returns the
+/// registry's address.
 pub fn serve(root: &Path) -> String {
     let tar = Command::new("tar").arg("-C").arg(root).args(["-c", "."]).output().unwrap().stdout;
     let layer = sha256(&tar);
@@ -51,7 +52,7 @@ pub fn serve(root: &Path) -> String {
 
 fn answer(mut asked: TcpStream, known: &BTreeMap<String, Vec<u8>>, manifest: &str) {
     let mut lines = BufReader::new(asked.try_clone().unwrap()).lines();
-    // It is tried with TLS first.
+    // Clients try TLS first, and the handshake is not a valid request line.
     let Some(Ok(request)) = lines.next() else { return };
     let _headers = lines.map_while(Result::ok).take_while(|line| !line.is_empty()).count();
     let mut words = request.split(' ');

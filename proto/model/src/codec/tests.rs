@@ -1,3 +1,5 @@
+//! Tests that the encoding is canonical, compatible across versions, and safe on arbitrary input.
+
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::prelude::*;
 

@@ -1,10 +1,11 @@
-//! Who was away while coordinators came and went.
+//! Tests certificate verification for members that were offline while coordinators were added and
+//! retired.
 
 use std::time::{Duration, SystemTime};
 
 use super::*;
 
-/// A CA below the farm's that was made so many days ago.
+/// Creates an intermediate CA, signed by the farm's CA, whose validity started `days` days ago.
 fn made_ago(farm: &Farm, days: u32) -> Farm {
     made_in(CLUSTER, farm, days)
 }

@@ -1,4 +1,5 @@
-//! Jobs at an agent: started, frozen, thawed, ended, given back, killed.
+//! The lifecycle of a job attempt on a simulated agent: start, freeze, thaw, completion, release
+//! and kill.
 
 use steading_core::{Lease, Outcome, Proposal, Resolution};
 use steading_model::{Conclusion, Digest, FailureClass, StepCounts};
@@ -12,7 +13,7 @@ use crate::tally::Seen;
 use crate::world::{AgentEvent, Event, World};
 
 impl World {
-    /// Starts what is acknowledged, as long as there are slots.
+    /// Starts acknowledged jobs until the agent has no free slot.
     pub(crate) fn start_jobs(&mut self, agent: usize) {
         loop {
             let this = &self.agents[agent];
@@ -42,7 +43,8 @@ impl World {
         }
     }
 
-    /// The job's processes start, or thaw, if the deadline allows; `left` to do.
+    /// Starts or thaws a job that has `left` of its running time remaining. The job stays frozen if
+    /// its lease has expired or the machine is paused.
     pub(crate) fn go_on(&mut self, agent: usize, lease: Lease, left: Us) {
         let now = self.now;
         let this = &mut self.agents[agent];
@@ -71,7 +73,8 @@ impl World {
         self.later(agent, after, AgentEvent::Supervise(lease));
     }
 
-    /// The supervisor looks at the deadline.
+    /// Models the supervisor's deadline check: freezes a job whose lease has expired, and releases
+    /// a job that has been frozen for too long.
     pub(crate) fn supervise(&mut self, agent: usize, lease: Lease) {
         let now = self.now;
         let this = &mut self.agents[agent];
@@ -105,7 +108,7 @@ impl World {
         let (cancel, stop) = (held.cancel, held.stop);
         self.rests(agent, lease);
         if self.agents[agent].is_paused(self.now) {
-            // Its agent hears of it when it goes on. Nothing runs meanwhile.
+            // Deliver the event when the agent resumes. The job's processes have already exited.
             let life = self.agents[agent].life;
             let what = AgentEvent::JobEnd { lease, turn };
             self.agents[agent].inbox.push(Event::Agent { agent, life, what });
@@ -141,7 +144,7 @@ impl World {
         self.start_jobs(agent);
     }
 
-    /// Gives the lease back, its processes gone.
+    /// Marks the job's processes as exited and releases the lease.
     pub(crate) fn give_back(
         &mut self,
         agent: usize,
@@ -163,9 +166,10 @@ impl World {
         }
     }
 
-    /// The lease is not held any more: everything is killed, nothing is reported.
+    /// Handles a refused or revoked lease by killing the job without reporting a result.
     pub(crate) fn refuse(&mut self, agent: usize, lease: Lease) {
-        // Often what it has said of it is on its way already.
+        // Half of the time, keep pending reports for this lease, to model a report that is already
+        // in flight.
         let stubborn = self.dice.chance(1, 2);
         let calls = &mut self.agents[agent].calls;
         calls.retain(|_, call| match &call.purpose {
@@ -180,7 +184,7 @@ impl World {
         self.start_jobs(agent);
     }
 
-    /// Processes die, not at once.
+    /// Kills the job. Running processes take a random time to exit.
     pub(crate) fn kill(&mut self, agent: usize, lease: Lease) {
         let takes = self.dice.below(300 * MS);
         let this = &mut self.agents[agent];
@@ -207,7 +211,8 @@ impl World {
         self.start_jobs(agent);
     }
 
-    /// TERM: what runs ends within this time; what is frozen, when it thaws.
+    /// Models SIGTERM: the job ends after at most `within` of running time. For a frozen job, that
+    /// time starts when it thaws.
     pub(crate) fn end_soon(&mut self, agent: usize, lease: Lease, within: Us) {
         let now = self.now;
         let Some(held) = self.agents[agent].held.get_mut(&lease) else { return };
@@ -224,7 +229,7 @@ impl World {
         }
     }
 
-    /// The lease is done with.
+    /// Removes a finished lease from the agent, then starts waiting jobs or completes a shutdown.
     pub(crate) fn let_go(&mut self, agent: usize, lease: Lease) {
         self.agents[agent].held.remove(&lease);
         self.start_jobs(agent);

@@ -1,4 +1,4 @@
-//! What befalls agents and their machines.
+//! Faults injected into agents and their machines: kills, pauses, machine loss and preemption.
 
 use steading_core::{Lease, Proposal};
 
@@ -11,7 +11,7 @@ use crate::tally::Seen;
 use crate::world::{AgentEvent, Event, Packet, World};
 
 impl World {
-    /// kill -9 of the agent: its supervisors notice, and kill.
+    /// Models `kill -9` of the agent process. Its supervisors detect the exit and kill their jobs.
     pub(crate) fn kill_agent(&mut self, agent: usize, down: Us) {
         if !self.agents[agent].up {
             return;
@@ -23,7 +23,7 @@ impl World {
         self.later(agent, down, AgentEvent::Start);
     }
 
-    /// The machine is gone, with all that ran on it.
+    /// Models the loss of the agent's machine, including all of its jobs.
     pub(crate) fn lose_machine(&mut self, agent: usize, down: Us) {
         if !self.agents[agent].up {
             return;
@@ -55,7 +55,7 @@ impl World {
         }
     }
 
-    /// SIGSTOP of the agent, or the whole machine stands still.
+    /// Pauses the agent process, as SIGSTOP does, or the whole machine if `machine` is set.
     pub(crate) fn pause_agent(&mut self, agent: usize, machine: bool, lasts: Us) {
         let now = self.now;
         let this = &mut self.agents[agent];
@@ -96,7 +96,8 @@ impl World {
         }
         for event in inbox {
             match event {
-                // These had arrived: no cut that came meanwhile holds them up.
+                // These messages arrived during the pause, so a later network partition must not
+                // block them.
                 Event::Flow { conn, flow, .. } => self.arrived(conn, flow),
                 Event::Arrive { to, packet: Packet::Told { call, told, hint }, .. } => {
                     self.told(to, call, told, hint);
@@ -106,8 +107,8 @@ impl World {
         }
     }
 
-    /// The machine will be taken away. What was not started goes back at once, in one call;
-    /// what runs may end by itself for a while.
+    /// Delivers a preemption notice. The agent immediately returns all unstarted leases in one
+    /// call, and gives running jobs some time to finish.
     pub(crate) fn preempt(&mut self, agent: usize, down: Us) {
         let this = &mut self.agents[agent];
         if !this.up || this.draining || this.is_paused(self.now) {
@@ -123,8 +124,8 @@ impl World {
         self.leave_if_empty(agent);
     }
 
-    /// Asks for it also where there is nothing to give: the coordinator is to know that the
-    /// agent leaves.
+    /// Returns the leases of unstarted jobs. The call is made even with no leases, because it also
+    /// notifies the coordinator of the shutdown.
     fn hand_back(&mut self, agent: usize) {
         let this = &self.agents[agent];
         let Some((id, incarnation)) = this.identity else { return };
@@ -143,13 +144,15 @@ impl World {
         self.ask(Peer::Agent(agent), Purpose::HandBack(leases), proposal, until);
     }
 
-    /// Taken back, or nobody is there to take them: then they run out.
+    /// Forgets the leases after a `HandBack` call completes or times out. After a timeout, the
+    /// leases expire on the coordinator.
     pub(crate) fn handed_back(&mut self, agent: usize, leases: Vec<Lease>) {
         leases.into_iter().for_each(|lease| self.let_go(agent, lease));
         self.leave_if_empty(agent);
     }
 
-    /// TERM to all that has not ended by itself: given back once its processes are gone.
+    /// Sends SIGTERM to all unfinished jobs. Each lease is released once its job's processes have
+    /// exited.
     pub(crate) fn stop_jobs(&mut self, agent: usize) {
         let leases: Vec<Lease> = self.agents[agent].held.keys().copied().collect();
         for lease in leases {
@@ -161,7 +164,7 @@ impl World {
         }
     }
 
-    /// An agent that leaves ends once it holds nothing and is asking for nothing.
+    /// Shuts down a draining agent once it has no leases and no pending `HandBack` call.
     pub(crate) fn leave_if_empty(&mut self, agent: usize) {
         let this = &self.agents[agent];
         let asks = this.calls.values().any(|call| matches!(call.purpose, Purpose::HandBack(_)));
@@ -170,7 +173,7 @@ impl World {
         }
     }
 
-    /// The agent ends, and its machine goes.
+    /// Shuts down the agent and its machine, and schedules their restart.
     pub(crate) fn leave(&mut self, agent: usize) {
         let down = self.agents[agent].back_after;
         self.machine_goes(agent, true, down);

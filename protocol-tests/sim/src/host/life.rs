@@ -1,4 +1,4 @@
-//! The life of a replica's process: how it stops, and how it starts on what its disk holds.
+//! Crashes a simulated replica's process, and restarts it from the contents of its disk.
 
 use steading_coordinator::replica::sim_member::Member;
 use steading_coordinator::replica::{ReplicaError, StartError};
@@ -9,8 +9,11 @@ use crate::shell::Shell;
 use crate::world::{Event, World};
 
 impl World {
-    /// The replica stopped by itself, which only its disk may make it do: one that failed in
-    /// this very round, and none that failed before and did no harm then.
+    /// Handles a replica that stopped with an error.
+    ///
+    /// A disk error is acceptable only if the disk failed in the current round, not in an earlier
+    /// round that the replica survived. An unsupported feature level and a detected disk rollback
+    /// are also acceptable. Any other error is a violation.
     pub(super) fn stopped(&mut self, replica: usize, error: &ReplicaError) {
         if matches!(error, ReplicaError::Level { .. }) {
             return self.is_too_old(replica);
@@ -31,7 +34,7 @@ impl World {
         self.crash(replica, down);
     }
 
-    /// The process is gone, and comes back.
+    /// Kills the replica's process and schedules a restart after `down`.
     pub(crate) fn crash(&mut self, replica: usize, down: Us) {
         let host = &mut self.hosts[replica];
         if host.member.take().is_none() {
@@ -53,7 +56,7 @@ impl World {
         self.break_conns(Peer::Replica(replica));
     }
 
-    /// Starts the process on what its disk holds.
+    /// Starts the replica's process and recovers its state from disk.
     pub(crate) fn restart(&mut self, replica: usize) {
         let cadence = self.plan.cadence;
         let host = &mut self.hosts[replica];

@@ -1,4 +1,5 @@
-//! What a leader does by itself: it expires, plans, places and forgets.
+//! The simulated leader's background tasks: lease expiry, planning, job placement and run
+//! retention.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +24,7 @@ impl Shell {
                 self.planning.insert(run);
                 self.propose(next, Pending::Plan { run, later });
             }
-            // Another plan may be due already.
+            // Check the run again, because it may already need another planning pass.
             Ok(_) | Err(ProposeError::Rejected(Rejection::PlanRevision { .. })) => {
                 self.due.insert(run);
             }
@@ -40,14 +41,15 @@ impl Shell {
         }
     }
 
-    /// What is due, by time or by what came in. `leads`: the term in which it leads, as far
-    /// as it knows.
+    /// Runs all background tasks that are due. `leads` is the term in which this replica considers
+    /// itself the leader, if any.
     pub(crate) fn work(&mut self, view: View<'_>, leads: Option<u64>, dice: &mut Dice) {
         if !self.expiring
             && let Look::Overdue { term, leases } =
                 self.book.look(view.time(), ASSIGNMENTS_PER_PROPOSAL_MAX)
         {
-            // A leader in between may have renewed them.
+            // Expire leases only in the term that found them overdue, because another leader may
+            // have renewed them since.
             if leads == Some(term) {
                 self.expiring = true;
                 let overdue = leases.clone();
@@ -69,7 +71,7 @@ impl Shell {
         }
     }
 
-    /// On every tick: rests end.
+    /// Requests a placement pass on every tick, because an agent's backoff may have ended.
     pub(crate) const fn tick(&mut self) {
         self.dispatch = true;
     }
@@ -107,7 +109,7 @@ impl Shell {
             let (mut revision, seen, before) = (row.revision, row.needed_ended, row.needed_planned);
             let mut proposals = Vec::new();
             let mut jobs = planned.jobs;
-            // Sometimes in two chunks, as if it were a large one.
+            // Sometimes split the plan into two proposals, as happens with large plans.
             let first_key = jobs.first().map(|job| job.key.clone());
             let (first, rest): (Vec<_>, Vec<_>) =
                 jobs.drain(..).partition(|job| Some(&job.key) == first_key.as_ref());
@@ -126,7 +128,7 @@ impl Shell {
             let jobs = last.into_iter().flatten().collect();
             let complete = planned.complete;
             proposals.push(Proposal::ExtendRun { run, revision, seen, jobs, complete });
-            // Planning takes its time, while the world goes on.
+            // Sometimes delay the plan, so that the state changes while planning is in progress.
             let takes = if dice.chance(1, 3) { dice.below(500 * MS) } else { 0 };
             self.planning.insert(run);
             self.plans.push((view.now + takes, run, proposals));

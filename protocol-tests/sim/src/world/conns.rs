@@ -1,4 +1,5 @@
-//! Connections of agents: in order, or broken.
+//! Simulated session connections between agents and replicas. Like TCP, a connection delivers
+//! messages in order until it breaks.
 
 use super::{Conn, Event, Flow, World};
 use crate::host::Input;
@@ -7,7 +8,8 @@ use crate::queue::Us;
 use crate::shell::End;
 
 impl World {
-    /// A connection of the agent to the replica; `None` where nobody answers.
+    /// Opens a connection from `agent` to `replica` and returns its ID. Returns `None` if the
+    /// replica is down or unreachable.
     pub(crate) fn connect(&mut self, agent: usize, replica: usize) -> Option<u64> {
         let (from, to) = (Peer::Agent(agent), Peer::Replica(replica));
         let up = self.hosts[replica].member.is_some();
@@ -22,7 +24,7 @@ impl World {
         Some(self.number)
     }
 
-    /// Sends on a connection; `down` is towards the agent.
+    /// Sends a message on connection `number`. `down` is true for messages to the agent.
     pub(crate) fn flow(&mut self, number: u64, down: bool, flow: Flow, delay: Us) {
         let takes = delay + self.net.weather.delay(&mut self.dice);
         let Some(conn) = self.conns.get_mut(&number) else { return };
@@ -36,7 +38,8 @@ impl World {
         let (agent, replica) = (conn.agent, conn.replica);
         let (from, to) = (Peer::Agent(agent), Peer::Replica(replica));
         let (from, to) = if down { (to, from) } else { (from, to) };
-        // What was sent into a cut is sent again when it heals, in order.
+        // Hold messages during a partition, and deliver them in order when it heals, as TCP
+        // retransmission would.
         if self.net.is_cut(from, to) || !conn.held[usize::from(down)].is_empty() {
             conn.held[usize::from(down)].push_back(flow);
             return;
@@ -45,7 +48,7 @@ impl World {
         self.arrived(number, flow);
     }
 
-    /// What came over the connection is with its receiver, whatever the network is like now.
+    /// Delivers a message to its receiver, regardless of any current partition.
     pub(crate) fn arrived(&mut self, number: u64, flow: Flow) {
         let Some(conn) = self.conns.get(&number) else { return };
         let replica = conn.replica;
@@ -62,8 +65,8 @@ impl World {
         }
     }
 
-    /// What waited for the cut arrives, all at once: what is under way behind it must not
-    /// overtake it.
+    /// Delivers the messages held on healed links. They are delivered immediately, so that later
+    /// messages cannot overtake them.
     pub(crate) fn release_held(&mut self) {
         let net = &self.net;
         let mut released = Vec::new();
@@ -81,7 +84,8 @@ impl World {
         }
     }
 
-    /// The agent hears that its connection is no more; one that is stopped, when it goes on.
+    /// Closes a connection and notifies both ends. If the agent is paused, this happens when it
+    /// resumes.
     pub(crate) fn drop_conn(&mut self, number: u64, end: End, hint: Option<usize>) {
         if let Some(conn) = self.conns.get(&number)
             && self.agents[conn.agent].is_paused(self.now)
@@ -97,7 +101,7 @@ impl World {
         }
     }
 
-    /// Whether somebody is at the other end of the connection.
+    /// Whether the replica would answer a keepalive ping on this connection.
     pub(crate) fn answers(&self, number: u64) -> bool {
         let Some(conn) = self.conns.get(&number) else { return false };
         let (agent, replica) = (Peer::Agent(conn.agent), Peer::Replica(conn.replica));
@@ -106,7 +110,7 @@ impl World {
         host.life == conn.replica_life && host.busy_until <= self.now && !cut
     }
 
-    /// The agent gives its connection up; the replica hears of it.
+    /// Closes a connection from the agent's side, and notifies the replica if it is reachable.
     pub(crate) fn hang_up(&mut self, number: u64) {
         if let Some(conn) = self.conns.remove(&number) {
             let life = self.hosts[conn.replica].life;
@@ -117,7 +121,7 @@ impl World {
         }
     }
 
-    /// A process is gone, and its connections with it.
+    /// Breaks all connections of a process that has exited.
     pub(crate) fn break_conns(&mut self, peer: Peer) {
         let of = |conn: &Conn| match peer {
             Peer::Replica(replica) => conn.replica == replica,
@@ -129,7 +133,8 @@ impl World {
         for number in broken {
             match peer {
                 Peer::Agent(_) => self.hang_up(number),
-                // Mostly the machine says so at once; else the agent finds out by itself.
+                // Usually the replica's machine resets the connection immediately. Otherwise the
+                // agent must detect the failure through missed pings.
                 _ if self.dice.chance(3, 4) => {
                     self.flow(number, true, Flow::End(End::Broken, None), 0);
                 }

@@ -1,4 +1,4 @@
-//! Which blobs of a space are reached.
+//! The mark phase of garbage collection, which finds the reachable blobs of one cache namespace.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -17,36 +17,37 @@ use crate::entry::decode_any;
 use crate::store::Store;
 use crate::tree::{named, wire_digest};
 
-/// Results, or folders, that are read in one go.
+/// Maximum number of action results or directories that are read in one batch.
 const BATCH_MAX: usize = 256;
 
-/// Blobs that were not listed and are looked for once more; the others count as missing.
+/// Maximum number of reachable but unlisted blobs that are tracked and checked again.
 const ABSENT_MAX: usize = 100_000;
 
-/// What is known of a blob.
+/// Flags that record how a blob was reached: as a plain blob, as a `Directory` message, or as a
+/// `Tree` message.
 const REACHED: u8 = 1;
 const READ_AS_FOLDER: u8 = 2;
 const READ_AS_TREE: u8 = 4;
 
-/// The blobs that there were when the pass came here.
+/// The reachability of each blob that existed when the pass listed this namespace.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// Makes 64 bits of a digest, others in each pass.
+    /// Hashes a digest to 64 bits, with a different random key in each pass.
     short: RandomState,
-    /// In order.
+    /// The 64-bit hashes of the listed blobs, sorted.
     blobs: Vec<u64>,
     known: Vec<u8>,
-    /// What was reached and is not among them, with as what.
+    /// Reachable blobs that were not in the listing, with the flag under which each was reached.
     absent: HashSet<(Digest, u8)>,
-    /// See [`Pass::mend_from`].
+    /// See [`GcPass::repair_from`].
     copies: Option<Store>,
 }
 
-/// A blob that names others, and how it is read.
+/// A blob that references other blobs, with the flag that gives its message type.
 type Naming = (Digest, u8);
 
 impl Marks {
-    /// One that came later is reached.
+    /// A blob that was added after the listing counts as reachable.
     pub(super) fn is_reached(&self, digest: &Digest) -> bool {
         self.position(digest).is_none_or(|at| self.known[at] != 0)
     }
@@ -55,7 +56,8 @@ impl Marks {
         self.blobs.binary_search(&self.short.hash_one(digest)).ok()
     }
 
-    /// `to_read` gets it where it names others, and was not reached as that before.
+    /// Marks a blob as reachable. A `Directory` or `Tree` message is also added to `to_read`,
+    /// unless it was already reached as that type.
     fn reach(&mut self, digest: Digest, how: u8, to_read: &mut Vec<Naming>) {
         let is_new = match self.position(&digest) {
             _ if digest.size == 0 => false,
@@ -87,7 +89,7 @@ impl Marks {
         }
     }
 
-    /// What is not the message that it was named as names nothing.
+    /// Marks the blobs that a `Directory` or `Tree` message references. Parse errors are ignored.
     fn reach_below(&mut self, bytes: &[u8], how: u8, to_read: &mut Vec<Naming>) {
         let _ = match how {
             READ_AS_TREE => named::in_tree(bytes, |file| self.reach(file, REACHED, to_read)),
@@ -111,7 +113,7 @@ impl Marks {
             let mut batch = stream::iter(batch).map(read).buffer_unordered(TRANSFERS_MAX);
             while let Some((digest, mut bytes, how)) = batch.try_next().await? {
                 if bytes.is_none() {
-                    // If it was listed, this very read has found it corrupt.
+                    // If the blob was in the listing, this read has just found it corrupt.
                     self.absent.insert((digest, how));
                     if let Some(copies) = &self.copies {
                         bytes = copies.read(function, digest).await.unwrap_or_default();
@@ -125,7 +127,8 @@ impl Marks {
 }
 
 impl Pass {
-    /// Lists the blobs, removes results that are old, and marks what the others and the roots reach.
+    /// Lists the blobs, deletes expired action results, and marks the blobs that are reachable from
+    /// the remaining results or from `roots`.
     pub(super) async fn mark(
         &self,
         origin: &Origin,
@@ -159,7 +162,7 @@ impl Pass {
             }
         }
         marks.walk(origin, function, to_read).await?;
-        // What was not found was looked for in the right place.
+        // Confirm that the directory is still mounted before treating absent blobs as lost.
         origin.mounted().await?;
         cut.retain(|digest| marks.is_reached(digest));
         let absent: HashSet<Digest> = marks.absent.drain().map(|it| it.0).chain(cut).collect();
@@ -214,7 +217,7 @@ impl Pass {
 }
 
 impl Origin {
-    /// The objects below a folder, each with when it was written.
+    /// Lists the objects under a prefix with their modification times.
     pub(in crate::origin) fn dated(
         &self,
         folder: ObjectPath,
@@ -227,7 +230,7 @@ impl Origin {
         listed.map_err(move |source| object_error("list", &folder, source)).boxed()
     }
 
-    /// The blobs that are objects of their own.
+    /// Lists the blobs that are stored as separate objects rather than in packs.
     pub(super) fn loose_blobs(
         &self,
         function: DigestFunction,
@@ -242,7 +245,8 @@ impl Origin {
         all.try_filter_map(move |object| std::future::ready(Ok(blob(object)))).boxed()
     }
 
-    /// Returns those that stay lost. It does not fail: an origin that is full has to be collected all the more.
+    /// Uploads lost blobs from local copies, and returns the blobs that are still missing. Errors
+    /// are only logged, because a full object store needs the garbage collection to continue.
     async fn put_back(
         &self,
         copies: &Store,

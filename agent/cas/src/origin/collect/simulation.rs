@@ -1,7 +1,10 @@
-//! The real collector and the real origin, over a bucket in virtual time. Each day collectors come, some of them twice,
-//! stalled for a day or cut off, and in the same seconds clients ask for the few blobs that there are, put and name them.
+//! A seeded simulation of the real garbage collector and object store code, over a fake bucket in
+//! virtual time.
 //!
-//! `STEADING_SEEDS=2000`, or `17..18`, says which seeds.
+//! Each simulated day runs one or two GC passes, which may stall for a day or be interrupted. At
+//! the same time, clients check, upload and reference a small set of blobs.
+//!
+//! Select the seeds with `STEADING_SEEDS=2000` or `STEADING_SEEDS=17..18`.
 
 use std::sync::Arc;
 
@@ -64,7 +67,7 @@ async fn a_push_that_pauses_over_two_collections_goes_on_or_is_told_what_to_send
         sleep(DAY).await;
         assert_eq!(collect(&origin).await.unreached.blobs, blobs.len() as u64, "condemned");
         sleep(HOUR * 20).await;
-        // The push begins, and has nothing to send.
+        // The push starts and finds that every blob already exists.
         assert_eq!(origin.missing(Blake3, &digests(0)).await.unwrap(), []);
         for _ in 0..passes {
             sleep(pause).await;
@@ -110,10 +113,10 @@ struct Counts {
 #[derive(Clone)]
 struct World {
     bucket: Bucket,
-    /// The trees that the state names, by their numbers.
+    /// The numbers of the trees that are GC roots.
     roots: Arc<Mutex<BTreeSet<u64>>>,
     counts: Arc<Mutex<Counts>>,
-    /// The collector is not told of tree 0.
+    /// Deliberately omits tree 0 from the roots passed to the garbage collector.
     forgets: bool,
 }
 
@@ -183,7 +186,8 @@ impl World {
         Ok(())
     }
 
-    /// Asks one coordinator, puts at another, and names at a third; gives up where a request fails.
+    /// Simulates a client that checks, uploads and references a tree, each through a random
+    /// coordinator. The client gives up if a request fails.
     async fn client(self, origins: [Origin; 3]) -> Result<(), String> {
         let dice = &self.bucket.dice;
         let any = || &origins[dice.below(3) as usize];
@@ -195,7 +199,7 @@ impl World {
         let (began, all) = (Instant::now(), digests(number));
         let Ok(missing) = any().missing(Blake3, &all).await else { return Ok(()) };
         let mut blobs = tree(number);
-        // Some send what they have without asking, and some blob by blob.
+        // Some clients upload blobs that already exist, and some upload one blob at a time.
         blobs.retain(|(digest, _)| missing.contains(digest) || dice.one_in(8));
         for some in blobs.chunks(if dice.one_in(2) { 1 } else { usize::MAX }) {
             let Ok(()) = any().put(Blake3, some.to_vec()).await else { return Ok(()) };
@@ -203,7 +207,8 @@ impl World {
         if dice.one_in(3) {
             sleep(HOUR * dice.below(23) as u32).await;
         }
-        // What was there stays for a day: so even who names without asking again is right.
+        // An acknowledged blob is kept for a day, so a client may reference it without checking
+        // again.
         if dice.one_in(2) && began.elapsed() < HOUR * 23 {
             match any().missing(Blake3, &all).await {
                 Ok(lacked) if !lacked.is_empty() => {
@@ -261,7 +266,8 @@ async fn put_result(origin: &Origin, number: u64) -> Result<(), OriginError> {
     origin.put_entry("s", Blake3, &root(number), bytes.into()).await
 }
 
-/// Its root first, then a folder in that, and the eight files of this, of which the next tree has five.
+/// Returns a tree's blobs: the root, one subdirectory, and that subdirectory's eight files. Five of
+/// the files are shared with the next tree.
 fn tree(number: u64) -> Vec<(Digest, Bytes)> {
     let blob = |bytes: Vec<u8>| (digest_of(Blake3, &bytes), Bytes::from(bytes));
     let files: Vec<_> =

@@ -1,4 +1,5 @@
-//! What becomes of the blobs of a space that nothing reaches.
+//! The sweep phase of garbage collection. It deletes unreachable blobs whose grace period has
+//! ended, and adds other unreachable blobs to the next candidate list.
 
 use std::collections::{HashMap, HashSet};
 use std::time::SystemTime;
@@ -15,24 +16,25 @@ use super::{CONDEMNED_MAX, GRACE, Pass, Purpose, Tally, is_older};
 
 pub(super) const OVERTAKEN: &str = "another coordinator ran garbage collection at the same time";
 
-/// What is deleted under one closing, so that it takes seconds: objects of blobs, and packs.
+/// Maximum number of loose blobs, and of packs, that are deleted under one delete intent. The
+/// limits keep each deletion to a few seconds.
 const BLOBS_AT_ONCE: usize = 1_000;
 const PACKS_AT_ONCE: usize = 32;
 
-/// Blobs that are read at once to be verified.
+/// Maximum number of concurrent reads when verifying blobs or compacting packs.
 const READS_AT_ONCE: usize = 8;
 
-/// The pardons of the list that is due, as far as they were read.
+/// The rescue records of the expired candidate list that have been read so far.
 #[derive(Debug, Default)]
 pub(super) struct Pardons {
     read: HashSet<String>,
     marks: HashSet<u64>,
 }
 
-/// A blob that is due, with its mark in the list.
+/// A blob that is due for deletion, with its hash in the candidate list.
 type Due = (Digest, u64);
 
-/// A pack that is less than half alive.
+/// A pack in which more than half of the bytes are due for deletion.
 struct Thin {
     pack: Pack,
     due: HashMap<Digest, u64>,
@@ -79,7 +81,7 @@ impl Pass {
         marks: &Marks,
         tally: &mut Tally,
     ) -> Result<(), OriginError> {
-        // What is a day old and not among these never will be.
+        // A pack that is a day old and is not in this set will never become live.
         let counting = origin.packs_now(function).await?;
         let folder = origin.path_in_space(packs::FOLDER, [function.as_str()]);
         let (mut listed, mut thin) = (origin.dated(folder.clone()), Vec::new());
@@ -152,7 +154,7 @@ impl Pass {
         self.under(closing, origin.remove_all(paths)).await
     }
 
-    /// Writes what stays of these packs into new ones.
+    /// Copies the surviving blobs of these packs into new packs, and retires the old packs.
     async fn thin_out(
         &mut self,
         origin: &Origin,
@@ -177,12 +179,14 @@ impl Pass {
         self.under(closing, origin.repack(function, blobs.into_iter().collect(), &packs)).await
     }
 
-    /// Says that these are about to go, and hears who wants them. None: there are none.
+    /// Writes a delete intent for these candidates, and then reads the rescue records. Returns
+    /// `None` if there is nothing to delete.
     async fn close(&mut self, marks: Vec<u64>) -> Result<Option<Closing>, OriginError> {
         let Some(list) = self.due.as_ref().map(List::name).filter(|_| !marks.is_empty()) else {
             return Ok(None);
         };
-        // There may be too many to be read in the time of a closing.
+        // Read the existing rescue records first, because there may be too many to read before the
+        // intent expires.
         self.read_pardons(&list).await?;
         let name = format!("{list}-{}", steading_base::uuid());
         let closing = Closing { name, until: Instant::now() + CLOSING_MAX / 2 };
@@ -190,7 +194,8 @@ impl Pass {
             self.origin.put_object(&[FOLDER, CLOSINGS, &closing.name], encode(&marks)).await?;
         }
         self.read_pardons(&list).await?;
-        // Pardons go once their list was replaced.
+        // Rescue records are deleted when their list is replaced, so confirm that the list is still
+        // current.
         self.check_list().await?;
         Ok(Some(closing))
     }
@@ -218,7 +223,8 @@ impl Pass {
         goes
     }
 
-    /// Deletes, as long as the closing is heeded. It stays where that fails: a request may be under way.
+    /// Runs `delete` before the intent's deadline, and then removes the intent. After a failure the
+    /// intent is kept, because a delete request may still be in flight.
     async fn under(
         &self,
         closing: Closing,

@@ -1,9 +1,12 @@
-//! Which packs count: a log in the bucket, `packs/@7/FUNCTION/news/NUMBER`, that any coordinator adds to.
+//! The pack log, which defines the set of live packs. Any coordinator can append a record at
+//! `packs/@7/FUNCTION/news/NUMBER`.
 //!
-//! 1. A record has a line `+PACK` for each new one, and `-PACK` for each that is gone.
-//! 2. It is created only where there is none of its number, by who has read all before it.
-//! 3. Every thousandth names all packs, so that nobody reads further back. Those before it go when they are a day old.
-//! 4. So a number is free again after a day at the earliest: who has not looked for an hour lists the records.
+//! 1. A record has a line `+PACK` for each added pack and a line `-PACK` for each removed pack.
+//! 2. A coordinator appends a record with a create-only write, after reading all earlier records.
+//! 3. Every thousandth record is a snapshot that lists all packs, so readers can skip earlier
+//!    records. Those earlier records are deleted once they are a day old.
+//! 4. A record number can therefore become unused again, but only after a day. A coordinator that
+//!    has not read the log for an hour lists the records instead of probing the next number.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,32 +25,34 @@ use super::{FOLDER, Pack, Place};
 
 const NEWS: &str = "news";
 
-/// So many records lie between two that name all packs.
+/// Number of records from one snapshot record to the next.
 const WHOLE_EVERY: u64 = if cfg!(test) { 5 } else { 1_000 };
 
-/// For how long nothing that was seen or written can have been collected: far less than the day that it takes.
+/// How long a coordinator assumes that a record or pack that it has read or written still exists.
+/// This is far below the garbage collector's grace period of one day.
 const SAFE_FOR: Duration = Duration::from_secs(3_600);
 
-/// How often others may be faster with a record.
+/// Maximum number of retries when other coordinators change the log concurrently.
 const TRIES_MAX: usize = 100;
 
-/// The packs of one space and function.
+/// The live packs of one cache namespace and digest function.
 #[derive(Debug, Default)]
 pub(super) struct Shelf {
     places: RwLock<Places>,
-    /// Held by who reads or writes the news.
+    /// Locked while reading or appending to the pack log.
     log: tokio::sync::Mutex<Log>,
-    /// Counts the looks that began.
+    /// Number of log refreshes that have started.
     looks: AtomicU64,
-    /// Written, and waiting for the next record.
+    /// Packs that have been written but not yet recorded in the log.
     unsaid: Mutex<Vec<(Pack, Instant)>>,
 }
 
-/// Blobs by 64 bits of their digests: some 30 bytes each.
+/// The locations of packed blobs, keyed by a 64-bit hash of the digest. An entry takes about 30
+/// bytes.
 #[derive(Debug, Default)]
 struct Places {
     first: HashMap<u64, Place>,
-    /// Of those that lie in several packs.
+    /// Additional locations of blobs that are in more than one pack.
     further: Vec<(u64, Place)>,
 }
 
@@ -65,10 +70,10 @@ impl Places {
 
 #[derive(Debug, Default)]
 struct Log {
-    /// The first number that was not read.
+    /// The number of the next record to read.
     next: u64,
     packs: BTreeSet<Pack>,
-    /// The last look that ended: its number, and when it began.
+    /// The sequence number and start time of the last completed refresh.
     looked: Option<(u64, Instant)>,
 }
 
@@ -79,7 +84,7 @@ struct Record {
 }
 
 impl Origin {
-    /// Where the blob lies, as far as is known.
+    /// Looks up a blob's location in the packs loaded so far.
     pub(in super::super) fn place_of(
         &self,
         function: DigestFunction,
@@ -89,7 +94,8 @@ impl Origin {
         shelf.places.read().first.get(&self.short(digest)).copied()
     }
 
-    /// Learns of all packs that were acknowledged before this began. Many who ask at once share a request.
+    /// Reads new log records, so that every pack acknowledged before this call is loaded.
+    /// Concurrent callers share one request.
     pub(in super::super) async fn hear_news(
         &self,
         function: DigestFunction,
@@ -103,7 +109,7 @@ impl Origin {
         self.follow(function, &shelf, &mut log).await
     }
 
-    /// The packs that count.
+    /// Returns the current set of live packs.
     pub(in super::super) async fn packs_now(
         &self,
         function: DigestFunction,
@@ -114,14 +120,16 @@ impl Origin {
         Ok(self.shelf(function).log.lock().await.packs.clone())
     }
 
-    /// Of the names below a shelf's folder, whether this is a record that nobody reads any more.
+    /// Whether `name`, relative to the packs directory, is a log record that a later snapshot has
+    /// superseded.
     pub(in super::super) async fn is_old_news(&self, function: DigestFunction, name: &str) -> bool {
         let newest = self.shelf(function).log.lock().await.next.saturating_sub(1);
         let number = name.strip_prefix(NEWS).and_then(|it| it.strip_prefix('/')?.parse().ok());
         number.is_some_and(|number: u64| number < last_whole(newest))
     }
 
-    /// Says that these packs are there, and those are gone. What others have to say meanwhile goes along.
+    /// Appends a record that adds the packs in `new` and removes the packs in `gone`. The record
+    /// also includes the packs of concurrent callers.
     pub(super) async fn announce(
         &self,
         function: DigestFunction,
@@ -171,7 +179,7 @@ impl Origin {
         let look = (shelf.looks.fetch_add(1, Ordering::SeqCst), Instant::now());
         for _ in 0..TRIES_MAX {
             let Some(records) = self.unread(function, log).await? else { break };
-            // A pack that is gone may have been put into another one since.
+            // If a pack is missing, it may have been rewritten since, so read further records.
             if self.take_in(function, shelf, log, records).await? {
                 break;
             }
@@ -180,7 +188,7 @@ impl Origin {
         Ok(())
     }
 
-    /// The records that are new, and the number of the first.
+    /// Reads the new records. Returns the number of the first record along with the records.
     async fn unread(
         &self,
         function: DigestFunction,
@@ -213,7 +221,8 @@ impl Origin {
         Ok(Some((first, records.try_collect().await?)))
     }
 
-    /// Whether all packs that they name are there. May be dropped at any time.
+    /// Applies records to the catalog. Returns whether every added pack was found. The future can
+    /// safely be dropped at any time.
     async fn take_in(
         &self,
         function: DigestFunction,
@@ -260,7 +269,7 @@ impl Origin {
         Ok(are_there)
     }
 
-    /// Of the indexes of all other packs.
+    /// Deletes the cached indexes of all packs that are not in `live`.
     async fn remove_copies(&self, function: DigestFunction, but: BTreeSet<Pack>) {
         let Some(dir) = self.copies(function) else { return };
         off_thread(move || {

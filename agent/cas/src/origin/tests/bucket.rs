@@ -1,4 +1,5 @@
-//! A bucket in memory and in virtual time, whose requests take their time, fail and are counted.
+//! An in-memory bucket for tests in virtual time. It injects latency and failures, and counts
+//! requests.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::origin::Origin;
 
-/// Numbers by a seed (SplitMix64). Clones share it.
+/// A seeded random number generator (SplitMix64). Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Dice(Arc<AtomicU64>);
 
@@ -35,12 +36,13 @@ impl Dice {
         (bits ^ (bits >> 31)) % end
     }
 
-    /// Never, of 0.
+    /// Returns true with probability `1 / many`, and never if `many` is zero.
     pub(crate) fn one_in(&self, many: u64) -> bool {
         many > 0 && self.below(many) == 0
     }
 
-    /// Those that `STEADING_SEEDS` asks for, as `2000` or `17..18`; else so many.
+    /// Returns the seeds selected by `STEADING_SEEDS` (such as `2000` or `17..18`), or `0..usual`
+    /// by default.
     pub(crate) fn seeds(usual: u64) -> std::ops::Range<u64> {
         let Ok(said) = std::env::var("STEADING_SEEDS") else { return 0..usual };
         let (from, to) = said.split_once("..").unwrap_or(("0", &said));
@@ -48,8 +50,8 @@ impl Dice {
     }
 }
 
-/// How a request goes: its ways there and back each take up to `ms`; of so many one fails, and one stalls for up to
-/// `stall`.
+/// The faults injected into each request and each response. Each takes up to `ms` milliseconds. One
+/// in `fails` fails, and one in `stalls` stalls for up to `stall`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Weather {
     pub(crate) ms: u64,
@@ -65,7 +67,7 @@ pub(crate) struct Bucket {
     dates: Arc<Mutex<HashMap<Path, Instant>>>,
     began: Instant,
     requests: Arc<AtomicU64>,
-    /// Requests on their way there: now, and the most.
+    /// The current and the peak number of requests in transit.
     at_once: Arc<(AtomicU64, AtomicU64)>,
     weather: Weather,
 }
@@ -85,24 +87,24 @@ impl Bucket {
         }
     }
 
-    /// As a coordinator has it that was just started.
+    /// Returns an object store handle with empty caches, like that of a newly started coordinator.
     pub(crate) fn origin(&self, weather: Weather) -> Origin {
         let origin = Origin::over(Arc::new(Self { weather, ..self.clone() }), "farm");
         origin.begin_packing();
         origin
     }
 
-    /// Since this was asked last.
+    /// Returns and resets the request count.
     pub(crate) fn requests(&self) -> u64 {
         self.requests.swap(0, Ordering::Relaxed)
     }
 
-    /// The most requests that were under way together, likewise.
+    /// Returns and resets the peak number of concurrent requests.
     pub(crate) fn at_once(&self) -> u64 {
         self.at_once.1.swap(0, Ordering::Relaxed)
     }
 
-    /// Of objects that hold blobs.
+    /// Lists the paths of all loose blobs and packs.
     pub(crate) async fn paths(&self) -> Vec<Path> {
         let all: Vec<Path> =
             self.objects.list(None).map_ok(|it| it.location).try_collect().await.unwrap();

@@ -1,4 +1,4 @@
-//! What a pass makes of objects that are not what they were.
+//! Tests how a garbage collection pass detects and repairs corrupt objects.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ async fn a_blob_that_was_cut_short_is_missed_without_being_read() {
     for digest in [file, garbage] {
         std::fs::write(places.file(&digest), "de").unwrap();
     }
-    // Started again, it has read none of its copies.
+    // Simulate a restart, so that none of the local copies has been read yet.
     let (dir, origin) = (front.store().dir().to_owned(), Origin::directory(places.dir.path()).ok());
     drop(front);
     let store = Store::open(&dir, StoreOptions { bytes_max: 1 << 30, durable: false }).unwrap();
@@ -47,7 +47,7 @@ fn with_a_tree() -> (Places, Front, Digest) {
     (places, front, crate::tree::wire_digest(root.as_ref()).unwrap())
 }
 
-/// What is missing, and how many blobs nothing reaches.
+/// Runs a GC pass. Returns the missing blobs and the number of unreachable blobs.
 async fn pass(front: &Front, purpose: Purpose, root: Digest) -> (Vec<Digest>, u64) {
     let mut pass = front.origin().unwrap().begin_pass(purpose, Duration::MAX).await.unwrap();
     pass.mend_from(front.store());

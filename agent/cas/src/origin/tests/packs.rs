@@ -1,4 +1,5 @@
-//! Small blobs in a bucket, by the requests that they cost.
+//! Tests packs and multipart transfers in a bucket: request counts, concurrent writers and
+//! corruption.
 
 use super::bucket::{Bucket, Weather};
 use super::*;
@@ -27,7 +28,7 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
     assert_eq!(third.action("s", Blake3, &digests[0]).await.unwrap(), Some(entry));
     assert_eq!(bucket.requests(), 2, "it is read; and dated anew, for this bucket lives in 1970");
 
-    // Started again on its disk, it has the indexes.
+    // After a restart, the coordinator reads the pack indexes from its disk.
     let again = coordinator(&bucket, &dir, "other");
     assert_eq!(again.missing(Blake3, digests).await.unwrap(), []);
     assert_eq!(bucket.requests(), 3, "the collector's list, which records there are, and the one");
@@ -91,7 +92,7 @@ async fn the_parts_of_a_large_blob_are_asked_for_side_by_side() {
 async fn a_result_is_refused_whose_folders_are_huge_or_full_of_nothing() {
     let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
     let front = coordinator(&bucket, &dir, "one");
-    // A folder of files without a digest, and a tree of that.
+    // A `Directory` whose files have no digests, and a `Tree` that contains this directory.
     let folder = [0x0a, 0].repeat(50_000);
     let tree = [&[0x0a, 0xa0, 0x8d, 0x06], &folder[..]].concat();
     let blobs = [folder, tree].map(|it| (digest_of(Blake3, &it), Bytes::from(it)));

@@ -1,6 +1,7 @@
-//! Fetches among holders that evict, lie, hang, drip, are busy and lose power: real stores and services, in virtual time.
+//! Tests downloads from peers that evict blobs, send wrong data, hang, send slowly, are busy or
+//! lose power. The tests use real stores and services in virtual time.
 //!
-//! `STEADING_SEEDS=2000`, or `17..18`, says which seeds.
+//! Select the seeds with `STEADING_SEEDS=2000` or `STEADING_SEEDS=17..18`.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ enum Manner {
     Lies,
     Hangs,
     Drips,
-    /// In the middle of its answer: the connection is reset, or nothing more comes.
+    /// The peer fails in the middle of its response. `LosesPower` resets the connection, and
+    /// `FallsSilent` stops sending.
     LosesPower,
     FallsSilent,
     IsGone,
@@ -128,7 +130,7 @@ struct Stage {
     full: Store,
     half: Store,
     coordinator: Routes,
-    /// Each fetch has a space of its own there.
+    /// The client's store. Each fetch uses a separate cache namespace in it.
     asker: Store,
     small: Vec<Digest>,
     large: Vec<Digest>,
@@ -170,7 +172,8 @@ impl Stage {
         Self { full: all, half, coordinator, _dir: dir, asker, small, large }
     }
 
-    /// How long it took, when the coordinator was asked, and who was blamed.
+    /// Runs one fetch. Returns its duration, the times of the requests to the coordinator, and the
+    /// peers that were reported as faulty.
     async fn fetch(
         &self,
         seed: u64,
@@ -208,7 +211,7 @@ impl Stage {
     }
 }
 
-/// Stands between the two, and does to a holder's answers what its manner is.
+/// Relays traffic between a client and a peer, and applies `behavior` to the peer's responses.
 async fn relay(manner: Manner, asker: DuplexStream, holder: DuplexStream) -> std::io::Result<()> {
     let ((mut asked, mut to_asker), (mut answer, mut to_holder)) = (split(asker), split(holder));
     if manner == Busy {
@@ -219,7 +222,7 @@ async fn relay(manner: Manner, asker: DuplexStream, holder: DuplexStream) -> std
         }
     }
     let down = async {
-        // Into the first blob.
+        // Number of bytes relayed correctly. An offset of 1,000 lies inside the first blob.
         let good = match manner {
             IsGone | Hangs => 0,
             Lies | Drips | LosesPower | FallsSilent => 1_000,

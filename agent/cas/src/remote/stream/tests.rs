@@ -1,4 +1,4 @@
-//! Real stores and services, over a line that breaks.
+//! Tests that streamed transfers resume, using real stores and services over a faulty connection.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,13 +23,13 @@ const CHUNKS: usize = 5;
 #[derive(Clone, Copy, PartialEq)]
 enum Line {
     Carries,
-    /// After two chunks.
+    /// The connection fails after two chunks.
     Breaks,
-    /// The same, and they are others than were sent.
+    /// Like `Breaks`, but the chunks are also corrupted.
     Garbles,
-    /// After two chunks the call is dropped, and never hears of it.
+    /// After two chunks, the server's call is dropped without receiving an error.
     Resets,
-    /// To a process that has not seen the streams before.
+    /// The stream reaches a different server process, which has no partial data.
     LeadsElsewhere,
 }
 
@@ -81,12 +81,13 @@ struct Stage {
     near: Store,
     far: Store,
     blobs: Blobs,
-    /// How many the line has carried.
+    /// Number of chunks transferred so far.
     chunks: Arc<AtomicUsize>,
 }
 
 impl Stage {
-    /// `lines`: for one stream after the other. Then nobody is there.
+    /// `links` gives the behaviour of each successive stream. After the last entry, the server is
+    /// unavailable.
     fn new(lines: &'static [Line]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions { bytes_max: 64 << 20, durable: false };
@@ -107,7 +108,7 @@ impl Stage {
             async move {
                 let Some(line) = line else { return Ok(Status::unavailable("gone").into_http()) };
                 let request = request.map(|body| carried(body, line, Arc::clone(&counted)));
-                // The clock is paused: this is over as soon as nothing else is to be done.
+                // The clock is paused, so this timeout fires as soon as all tasks are idle.
                 let answer = timeout(Duration::from_secs(1), coordinator.oneshot(request)).await;
                 let Ok(Ok(answer)) = answer else {
                     return Ok(Status::unavailable("reset").into_http());

@@ -1,4 +1,4 @@
-//! A server in front of a bucket.
+//! Tests a cache server that is backed by a bucket.
 
 use super::*;
 use crate::origin::tests::bucket::{Bucket, Weather};

@@ -1,4 +1,4 @@
-//! Lists that would take far more memory than they have bytes.
+//! Tests the limits on repeated fields, which take far more memory when decoded than on the wire.
 
 use steading_proto::reapi::action_cache_client::ActionCacheClient;
 

@@ -1,4 +1,4 @@
-//! A client that is back before the server has missed it.
+//! Tests a client that resumes an upload before the server has noticed the broken connection.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a person has changed and not committed.
+//! Builds the Git index for a snapshot, and packs the user's uncommitted changes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -15,22 +15,23 @@ use crate::name::{os, text_of};
 use crate::source::files;
 use crate::tree::{Entry, Folder};
 
-/// In a `.gitattributes` that names filters.
+/// The text that shows that a `.gitattributes` file configures a filter.
 const FILTER: &[u8] = b"filter=";
 
-/// How Git LFS begins what stands for a file that it has not fetched, and how long that may be.
+/// The first line of a Git LFS pointer file, and the maximum size of such a file.
 const POINTER: &[u8] = b"version https://git-lfs.github.com/spec/v1\n";
 const POINTER_BYTES_MAX: u64 = 1024;
 
-/// Of a larger file with another filter it is not found out whether that has left it as it was.
+/// A larger file with a non-LFS filter is assumed to have been changed by the filter, without
+/// comparing its content.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
 
-/// The index of a snapshot.
+/// The Git index for a snapshot.
 pub(super) struct Index {
     pub(super) bytes: Vec<u8>,
-    /// The objects that no commit has.
+    /// A pack of the uncommitted objects.
     pub(super) changes: Option<Pack>,
-    /// The strongest kind of filter that wrote any file.
+    /// The most restrictive kind of filter that changed any file.
     pub(super) filtered: Filtered,
 }
 
@@ -67,7 +68,8 @@ impl Taking<'_> {
         });
         let changes = self.hash(&mut rows, &new, &links)?;
         self.find_filtered(files, &mut rows)?;
-        // What is in a sparse checkout's index, and submodules.
+        // Add the entries that have no file in the snapshot: submodules, and files omitted by a
+        // sparse checkout.
         for (path, tracked) in tracked {
             let submodule =
                 tracked.mode == "160000" && matches!(files.get(&path), Some(Entry::Folder(_)));
@@ -75,7 +77,7 @@ impl Taking<'_> {
             if (submodule || skipped)
                 && let Ok(mode) = u32::from_str_radix(tracked.mode, 8)
             {
-                // The commit that its files are of, whether or not anybody has added that.
+                // Use the submodule's checked-out commit, even if that commit has not been staged.
                 let own = self.state.submodules.get(&*path).and_then(|it| it.head.as_deref());
                 let object = own.unwrap_or(tracked.object).to_owned();
                 let path = path.into_owned();
@@ -90,8 +92,8 @@ impl Taking<'_> {
         Ok(Index { bytes: index, changes, filtered })
     }
 
-    /// What a filter of the person's settings wrote, as Git LFS does, is not what a job's git
-    /// would write.
+    /// Marks the files that one of the user's Git filters, such as Git LFS, has changed. A job's
+    /// Git may lack the filter and would see these files as modified.
     fn find_filtered(&self, files: &Folder, rows: &mut [Row]) -> Result<(), SourceError> {
         let mut digests = Vec::new();
         files.visit(&mut |path, entry| match entry {
@@ -111,7 +113,7 @@ impl Taking<'_> {
         rows.iter().for_each(|row| paths.extend([os(&row.path).as_bytes(), b"\0"].concat()));
         let told =
             self.git.run_with("check-attr", &["--stdin", "-z", "filter"], self.bytes(&paths)?)?;
-        // PATH, `filter` and its value.
+        // Each record has three fields: the path, `filter`, and the attribute's value.
         let values = told.split(|byte| *byte == 0).skip(2).step_by(3);
         for (row, value) in rows.iter_mut().zip(values) {
             let Some(Entry::File(file)) = files.get(&row.path) else { continue };
@@ -134,7 +136,8 @@ impl Taking<'_> {
         Ok(())
     }
 
-    /// Finds out how git calls what was changed, through the repository's filters.
+    /// Computes the object IDs of changed files and symbolic links, applying the repository's
+    /// filters to the files. Returns a pack of the new objects.
     fn hash(
         &self,
         rows: &mut [Row],
@@ -161,7 +164,8 @@ impl Taking<'_> {
             hash(new, new.iter().map(|(_, path)| quoted(path)).collect(), &[])?;
         }
         if !links.is_empty() {
-            // A link's content is where it leads to, which no file holds.
+            // A symbolic link's object content is its target, so write each target to a temporary
+            // file.
             let mut paths = Vec::with_capacity(links.len());
             for (at, target) in links {
                 let path = self.scratch.join(format!("link-{at}"));
@@ -177,7 +181,7 @@ impl Taking<'_> {
     }
 }
 
-/// A path as git reads it from a line.
+/// Quotes a path for Git's line-based input, if necessary.
 fn quoted(path: &str) -> String {
     if path.contains(['\n', '"', '\\']) { files::quoted(path) } else { path.to_owned() }
 }

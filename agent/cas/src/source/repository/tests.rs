@@ -1,4 +1,4 @@
-//! From a person's repository to the `.git` of a job, with the real git on both sides.
+//! Tests the path from a user's repository to a job's `.git`, using the real `git` on both sides.
 
 mod filters;
 
@@ -80,7 +80,7 @@ fn what_no_commit_has_is_in_the_index() {
         "T  to-link",
     ];
     assert_eq!(staged, want);
-    // All objects are there, also for who goes on from here.
+    // The uncommitted objects exist, so later Git commands can use them.
     job.git(&["stash"]);
     job.git(&["stash", "pop", "--index"]);
     assert_eq!(job.git(&["cat-file", "blob", ":changed"]), "otherwise");
@@ -129,7 +129,7 @@ fn history_is_as_long_as_was_asked_for() {
 
 #[test]
 fn the_next_commit_brings_only_what_is_new() {
-    // What does not shrink.
+    // Content that compresses poorly.
     let large: String =
         (0..20_000).map(|n: u32| blake3::hash(&n.to_le_bytes()).to_string()).collect();
     for depth in [Depth::COMMIT, Depth::ALL] {
@@ -144,7 +144,7 @@ fn the_next_commit_brings_only_what_is_new() {
             job.git(&["fsck", "--strict"]);
             job.git(&["diff", "HEAD", "--exit-code"]);
         }
-        // What was there before may be gone.
+        // Previously packed commits may no longer exist in the repository.
         person.git(&["commit", "--amend", "-qm", "otherwise"]);
         person.git(&["reflog", "expire", "--expire=now", "--all"]);
         person.git(&["gc", "-q", "--prune=now"]);
@@ -159,7 +159,7 @@ fn a_second_snapshot_asks_git_for_no_objects() {
     fs::write(person.path("b"), "new").unwrap();
     let history = History { depths: vec![Depth::COMMIT], ..History::default() };
     let first = person.snapshot(&history);
-    // Nothing could be packed now.
+    // Hide the pack directory, so that any attempt to pack would fail.
     fs::rename(person.path(".git/objects/pack"), person.path(".git/objects/away")).unwrap();
     assert_eq!(person.snapshot(&history).repository, first.repository);
     fs::write(person.dir.path().join("memo-git"), "torn").unwrap();
@@ -184,7 +184,7 @@ fn a_tag_and_a_pull_request_are_checked_out_by_their_commit() {
     let history = History { depths: vec![Depth::COMMIT], ..History::default() };
     let job = person.checkout_of(&history, Depth::COMMIT, "refs/pull/7/merge");
     assert_eq!(job.git(&["rev-parse", "refs/remotes/pull/7/merge"]), head);
-    // No name leads out of the folder, or into other lines.
+    // An invalid ref name must not escape the directory or inject configuration lines.
     for odd in ["refs/heads/../../../x", "refs/heads/a\n[core]", "refs/heads//b", "main", ""] {
         let job = person.checkout_of(&history, Depth::COMMIT, odd);
         assert_eq!(job.git(&["rev-parse", "--abbrev-ref", "HEAD"]), "HEAD", "{odd:?}");
@@ -259,7 +259,7 @@ fn repositories_of_every_kind_are_sources() {
             assert_eq!(person.checkout(Depth::ALL).git(&["rev-list", "--count", "HEAD"]), "4");
         }
     }
-    // A linked worktree on another branch, and nothing checked out but a commit.
+    // A linked worktree on another branch, and a detached `HEAD`.
     let linked = origin.dir.path().join("linked");
     origin.git(&["worktree", "add", "-q", "-b", "topic", &linked.to_string_lossy(), "HEAD~1"]);
     let worktree = Person { source: linked, ..Person::new() };
@@ -345,7 +345,7 @@ fn bytes_that_are_no_repository_are_refused() {
     person.commit("a", "1");
     let history = History { depths: vec![Depth::COMMIT], ..History::default() };
     let source = person.snapshot(&history);
-    // A source is a tree, and none of a repository.
+    // A source tree is a valid tree, but not a repository tree.
     let head = person.head("refs/heads/main", Depth::COMMIT);
     let dest = TempDir::new().unwrap();
     let dest = Dir::open(dest.path()).unwrap();
@@ -358,14 +358,14 @@ fn bytes_that_are_no_repository_are_refused() {
     }
 }
 
-/// A person's repository, and a store that it is taken into.
+/// A user's repository, with a store for its snapshots.
 struct Person {
     dir: TempDir,
     source: PathBuf,
     store: Store,
 }
 
-/// A workspace.
+/// A job's workspace.
 struct Job {
     dir: TempDir,
 }
@@ -476,7 +476,7 @@ fn git(dir: &Path, words: &[&str]) -> Output {
     Command::new("git")
         .current_dir(dir)
         .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
-        // Or a newer git goes on writing when the command has ended.
+        // Otherwise a recent Git keeps writing in the background after the command exits.
         .args(["-c", "maintenance.auto=false"])
         .args(words)
         .envs([("GIT_CONFIG_GLOBAL", "/dev/null"), ("GIT_CONFIG_SYSTEM", "/dev/null")])

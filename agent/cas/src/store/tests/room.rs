@@ -1,4 +1,4 @@
-//! What the store takes of the disk, and who forgets what.
+//! Tests the store's disk accounting, its behaviour on a full disk, and concurrent removal.
 
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::atomic::AtomicUsize;
@@ -22,7 +22,7 @@ fn small_blobs_fill_neither_the_disk_nor_its_inodes_unseen() {
     let files = files_below(&dir.path().join("blobs"));
     let on_disk: u64 = files.iter().map(|about| about.blocks() * 512).sum();
     assert!(on_disk <= bytes_max, "{on_disk} bytes on disk");
-    // As ext4 makes them: one for 16 KiB.
+    // By default, ext4 allocates one inode per 16 KiB.
     assert!(files.len() as u64 <= bytes_max / (16 << 10) + 2, "{} files", files.len());
 }
 
@@ -44,7 +44,7 @@ fn no_look_up_forgets_a_blob_that_is_being_put() {
     const BLOBS: usize = 5_000;
     let (_dir, store) = store(u64::MAX);
     store.wait_scanned();
-    // As during the scan, when look-ups ask the disk.
+    // Simulate the startup scan, during which lookups check the disk.
     store.0.shared.index().complete = false;
     let blobs: Vec<Vec<u8>> = (0..BLOBS).map(|number| number.to_string().into_bytes()).collect();
     let digests: Vec<Digest> =
@@ -191,12 +191,16 @@ fn others_put_while_much_is_taken_back() {
     assert_eq!(store.len(), all - digests.len() + 1);
 }
 
-/// A disk of 8 MiB.
+/// An 8 MiB tmpfs mount.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// None, and a word about it, where nothing can be mounted. None, too, once the test has passed in a process of its
-    /// own: a program that another test starts has all open files for a moment, and a removed one keeps its room so long.
+    /// Reruns the current test in a separate process, and mounts the disk there. Returns `None` in
+    /// the parent after the child has passed, or if mounting is not possible, which is reported as
+    /// a skip.
+    ///
+    /// The separate process is needed because a program spawned by another test briefly inherits
+    /// all open files, which keeps deleted files' space in use.
     fn mount() -> Option<Self> {
         const ALONE: &str = "STEADING_TEST_IS_ALONE";
         if std::env::var_os(ALONE).is_none() {

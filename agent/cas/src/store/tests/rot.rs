@@ -1,10 +1,10 @@
-//! Blobs that went bad while nobody looked.
+//! Tests how the store detects and repairs blobs that were corrupted on disk.
 
 use std::os::fd::AsFd as _;
 
 use super::*;
 
-/// One that is read whole, and one that is not.
+/// One blob that is small enough to be read whole, and one larger blob.
 const SIZES: [usize; 2] = [100, 3 << 20];
 
 #[test]

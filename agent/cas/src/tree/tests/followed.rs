@@ -1,4 +1,4 @@
-//! What is handed on to others, with links followed.
+//! Tests captures that follow symbolic links on behalf of another user.
 
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -64,7 +64,7 @@ fn only_links_are_followed_that_may_lead_to_something_chosen() {
         ("*/dist/*.tgz", vec!["a/dist/x.tgz", "b/dist/x.tgz", "x.log/dist/x.tgz"], 2),
         ("b/**/*.tgz", vec!["b/dist/x.tgz", "b/src/deep/x.tgz"], 3),
         ("*.tgz", vec![], 0),
-        // Braces may have folders in them.
+        // Braces may contain `/`.
         ("{a/src,b}/d*/x.tgz", vec!["a/src/deep/x.tgz", "b/dist/x.tgz"], 8),
     ] {
         let eyes = Everybody::default();
@@ -73,7 +73,8 @@ fn only_links_are_followed_that_may_lead_to_something_chosen() {
     }
 }
 
-/// As pnpm lays out a workspace: from the last package there are billions of ways to the first.
+/// This is pnpm's workspace layout, in which billions of paths lead from the last package to the
+/// first.
 #[test]
 fn a_folder_that_has_nothing_is_not_searched_again_for_each_way_to_it() {
     let farm = Farm::new();
@@ -103,12 +104,12 @@ fn a_folder_that_had_nothing_by_one_way_may_have_something_by_another() {
     assert_eq!(taken("**/f/z"), ["f/z"], "the first way had another name");
 }
 
-/// A user of no group.
+/// The view of a user who can read only world-readable files.
 #[derive(Default)]
 struct Everybody {
-    /// One folder, and the one that they see there.
+    /// A directory, and the directory that the user sees in its place.
     instead: Option<(PathBuf, PathBuf)>,
-    /// So many links were followed.
+    /// Number of symbolic links followed.
     followed: Cell<usize>,
 }
 

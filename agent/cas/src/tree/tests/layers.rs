@@ -1,4 +1,5 @@
-//! Layers, times, modes and refusals: what a step leaves to the next one.
+//! Tests how a step's outputs are captured and applied: layers, timestamps, modes and the reject
+//! filter.
 
 use super::*;
 use crate::memo::Wanted;
@@ -23,7 +24,7 @@ fn layers_replace_files_and_join_folders() {
         farm.paths(&merged.root),
         ["a", "d/", "d/x", "d/y", "e/", "e/now/", "e/now/a/", "e/now/a/folder"]
     );
-    // Writing one over the other on disk gives the same.
+    // Materializing one tree over the other gives the same result.
     let out = TempDir::new().unwrap();
     for root in [&base.root, &layer.root] {
         materialize(&farm.store, root, out.path(), &Materialize::WRITABLE).unwrap();
@@ -58,7 +59,7 @@ fn an_applied_layer_leaves_nothing_of_what_its_step_saw_and_removed() {
     .unwrap();
     let paths = describe(dest).into_iter().map(|(path, _)| path);
     let paths: Vec<String> = paths.filter(|path| !path.starts_with("out/deep/")).collect();
-    // A repository is nobody's to remove, nor is what the step did not see.
+    // A `.git` directory and files that the step did not see are kept.
     let out = ["out", "out/deep", "out/keep.txt", "out/new.o", "out/of others"];
     assert_eq!(paths, [&out[..], &["src", "src/a.c"]].concat());
     assert!(dest.join("out/deep/.git/HEAD").exists() && !dest.join("out/deep/old.o").exists());
@@ -115,7 +116,7 @@ fn a_layer_changes_what_its_step_changed_and_nothing_else() {
     let (step, root) = (sandbox.dir.path(), &given.summary.root);
     materialize(&farm.store, root, step, &options).unwrap();
     date(&step.join("touched"), 7);
-    // No date tells that it is another one.
+    // Change the content but restore the modification time.
     sandbox.write("edited", "4321", 0o644);
     date(&step.join("edited"), given.times["edited"]);
     fs::set_permissions(step.join("closed"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -146,7 +147,7 @@ fn a_layer_changes_what_its_step_changed_and_nothing_else() {
     assert_eq!(times_in(dest)["touched"], 7);
     assert_eq!(fs::metadata(dest.join("closed")).unwrap().mode() & 0o777, 0o600);
     assert!(!dest.join("gone").exists() && dest.join("out/of others").exists());
-    // Whoever has them open goes on with them.
+    // Files with unchanged content keep their inodes, so open handles stay valid.
     for (path, before) in paths.iter().zip(before).filter(|(path, _)| **path != "edited") {
         assert_eq!(inode(path), before, "{path}");
     }
@@ -199,7 +200,7 @@ fn what_is_refused_is_in_no_tree_however_large_it_is() {
         bytes_max: None,
     };
     let store = farm.store.on_trial();
-    // Put before the other one is looked at, and nobody's then.
+    // This file is stored before the rejected file is reached, and must then be rolled back.
     let large = "large".repeat(100_000);
     farm.write("a", &large, 0o600);
     let large = crate::hash::digest_of(BLAKE3, large.as_bytes());
@@ -214,12 +215,12 @@ fn what_is_refused_is_in_no_tree_however_large_it_is() {
         assert!(refused("deep/password"), "{length}");
         assert!(!store.contains(BLAKE3, &digest), "{length}");
         assert!(!store.contains(BLAKE3, &large), "{length}");
-        // It may have been put there before anybody knew that it is secret.
+        // The content may have been stored before it was known to be secret.
         store.put(BLAKE3, content.as_bytes()).unwrap();
         assert!(refused("deep/password"), "{length}");
         store.take_back(BLAKE3, &[digest]);
         assert!(!store.contains(BLAKE3, &digest), "{length}");
-        // What others want stays theirs, and so does what they need this moment.
+        // A rollback defers to a pin, and never removes a blob that a regular handle has written.
         let other = farm.store.keeping().on_trial();
         other.put(BLAKE3, content.as_bytes()).unwrap();
         store.take_back(BLAKE3, &[digest]);

@@ -1,6 +1,8 @@
-//! The artifacts of a job of Forgejo or Gitea are the forge's: the other jobs of its workflow are other runs here.
+//! Stores the artifacts of Forgejo and Gitea jobs on the forge. Each job of such a workflow is a
+//! separate run on the farm, so only the forge can share artifacts between them.
 //!
-//! By GitHub's protocol of release 4, whose own actions refuse every server but GitHub's.
+//! This client speaks version 4 of GitHub's artifact protocol. GitHub's own actions cannot be used,
+//! because they refuse to run against any server but GitHub's.
 
 use std::io::{Read as _, Seek as _, Write as _};
 use std::time::Duration;
@@ -22,18 +24,21 @@ use crate::results::{FORGE_TOKEN, artifact_of, zipped};
 
 const SERVICE: &str = "twirp/github.actions.results.api.v1.ArtifactService";
 
-/// Stands for the digest of an artifact that is not here, before the forge's number of it.
+/// Prefix of the placeholder digest for an artifact that is stored on the forge. The forge's
+/// artifact ID follows it.
 pub(super) const NUMBERED: &str = "forge:";
 
-/// Sent at once, bytes, as by GitHub's client; and the largest archive that is fetched.
+/// Upload block size in bytes, the same as in GitHub's client.
 const BLOCK_BYTES: u64 = 8 << 20;
 const ARCHIVE_BYTES_MAX: u64 = 10 << 30;
 
-/// Longest that a call may take, and a block or an archive.
+/// Timeout for an API call. `TRANSFER_TIMEOUT` applies to uploading a block or downloading an
+/// archive.
 const CALL_MAX: Duration = Duration::from_secs(60);
 const TRANSFER_MAX: Duration = Duration::from_secs(3_600);
 
-/// How often a call is tried while the forge is away, and the pause before the second time, which doubles.
+/// Maximum number of attempts for a call while the forge is unavailable. The delay starts at
+/// `INITIAL_BACKOFF` and doubles.
 const TRIES_MAX: u32 = 7;
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -45,7 +50,7 @@ pub(super) struct AtForge {
 }
 
 impl AtForge {
-    /// None for a job of the farm's own.
+    /// Returns a client for the job's forge, or `None` if the job does not come from a forge's CI.
     pub(super) fn of(state: &JobState<'_>) -> Option<Self> {
         Some(Self {
             server: state.spec.hired.as_ref()?.server.clone(),
@@ -57,19 +62,20 @@ impl AtForge {
 
     pub(super) async fn list(&self) -> Result<Vec<v1::Artifact>, ForgeError> {
         let listed = match self.call("ListArtifacts", json!({})).await {
-            // Older releases, where there is none.
+            // Older forge versions return 404 if the run has no artifacts.
             Err(error) if error.status() == Some(404) => Value::Null,
             listed => listed?,
         };
         let all = listed["artifacts"].as_array().into_iter().flatten();
         let named = all.filter_map(|it| Some(numbered(it["name"].as_str()?, &it["databaseId"])));
-        // Each is put into a folder of its name.
+        // Drop names that are unsafe to use as a directory name.
         Ok(named
             .filter(|it| !it.name.contains('/') && !matches!(&*it.name, "" | "." | ".."))
             .collect())
     }
 
-    /// `replaces`: one of this name that is there. One without files is removed.
+    /// Uploads an artifact. If `replaces` is true, first deletes an existing artifact with the same
+    /// name. An empty tree is not uploaded, so it only deletes.
     pub(super) async fn put(
         &self,
         blobs: &Blobs,
@@ -100,7 +106,8 @@ impl AtForge {
         let (mut archive, size) = blocking(pack).await??;
         let made = self.call("CreateArtifact", json!({"name": name, "version": 4})).await?;
         let url = made["signedUploadUrl"].as_str().context("the forge returned no upload URL")?;
-        // Forgejo keeps the blocks of all of a run's artifacts in one folder, by their ids.
+        // Use a random block ID prefix, because Forgejo stores the blocks of all of a run's
+        // artifacts in one directory.
         let own = steading_base::random();
         let (mut hash, mut list) = (Sha256::new(), String::new());
         for number in 0..size.div_ceil(BLOCK_BYTES) {
@@ -112,7 +119,7 @@ impl AtForge {
             };
             let block;
             (archive, hash, block) = blocking(read).await??;
-            // Digits alone, and a multiple of three: nothing in it has to be escaped.
+            // Base64 of digits with a length divisible by three needs no URL escaping.
             let id = BASE64_STANDARD.encode(format!("{own:021}{number:09}"));
             upload(&format!("{url}&comp=block&blockid={id}"), block).await?;
             list += &format!("<Latest>{id}</Latest>");
@@ -124,7 +131,8 @@ impl AtForge {
         Ok(numbered(name, &self.call("FinalizeArtifact", whole).await?["artifactId"]))
     }
 
-    /// Puts its files into the store, and answers it as one of the farm's.
+    /// Downloads an artifact into the local store, and returns a record that refers to the stored
+    /// tree.
     pub(super) async fn bring(&self, blobs: &Blobs, name: &str) -> anyhow::Result<v1::Artifact> {
         let signed = self.call("GetSignedArtifactURL", json!({"name": name})).await?;
         let url = signed["signedUrl"].as_str().context("the forge returned no download URL")?;
@@ -147,7 +155,7 @@ impl AtForge {
     async fn call(&self, method: &str, mut body: Value) -> Result<Value, ForgeError> {
         body["workflow_run_backend_id"] = self.run.clone().into();
         let url = format!("{}/{SERVICE}/{method}", self.server);
-        // In that one the forge copies all of it.
+        // Finalizing needs the longer timeout, because the forge copies the whole artifact.
         let time = if method == "FinalizeArtifact" { TRANSFER_MAX } else { CALL_MAX };
         patiently(
             || Ok(request(Method::POST, &url)?.timeout(time).bearer_auth(&self.token).json(&body)),

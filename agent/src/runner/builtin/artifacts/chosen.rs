@@ -1,9 +1,9 @@
-//! Which files `path` chooses, and what they are called in the artifact: as `@actions/glob` and
-//! `actions/upload-artifact` have it.
+//! Selects the files for an artifact from its `path` input, with the semantics of `@actions/glob`
+//! and `actions/upload-artifact`.
 //!
-//! A path chooses what is below it, too; the last line that matches decides. The files of one
-//! path begin below what is written of it before the first wildcard, those of several below what
-//! these beginnings share.
+//! A pattern also selects everything below a match, and the last matching line wins. With one
+//! pattern, paths in the artifact are relative to the part before the first wildcard. With several
+//! patterns, they are relative to the common ancestor of those parts.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -20,7 +20,7 @@ use crate::globs::{check, escaped, literal, parts_of};
 use crate::reach::open_for;
 use crate::workspace::Workspace;
 
-/// Why the files cannot be taken.
+/// An error in selecting or reading an artifact's files.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChosenError {
     #[error(transparent)]
@@ -41,17 +41,18 @@ pub(super) enum ChosenError {
     Way(String),
 }
 
-/// The lines of `path`, understood.
+/// The parsed patterns of a `path` input.
 #[derive(Clone, Debug)]
 pub(super) struct Chosen {
-    /// Over absolute paths without the first `/`, as steps call them.
+    /// Patterns over absolute paths as seen by steps, without the leading `/`.
     patterns: Patterns,
-    /// Where to look, none below another.
+    /// The paths at which the search starts. None is inside another.
     searched: Vec<PathBuf>,
 }
 
 impl Chosen {
-    /// `hidden`: also what begins with a dot, or is in a folder that does.
+    /// Parses a `path` input. If `hidden` is true, dotfiles and the contents of dot directories are
+    /// included.
     pub(super) fn parse(
         text: &str,
         hidden: bool,
@@ -68,7 +69,7 @@ impl Chosen {
             if !exclude {
                 begins.push(parts.iter().map_while(|part| literal(part)).collect::<Vec<_>>());
             }
-            // Only what is in a folder of that name.
+            // A trailing slash matches only the contents of a directory.
             let inside = if path.ends_with('/') { "/*" } else { "" };
             rows.push(format!("{}{}{inside}", if exclude { "!" } else { "" }, parts.join("/")));
         }
@@ -78,13 +79,15 @@ impl Chosen {
         let in_hidden = |begin: &Vec<String>| {
             glob(&begin[..begin.iter().rposition(|it| it.starts_with('.')).map_or(0, |at| at + 1)])
         };
-        // Where all lie in the same hidden folders, or in none, one row does for a list of any length.
+        // If all search roots are in the same hidden directory, or in none, one exclusion pattern
+        // covers any number of them.
         let mut tops = BTreeSet::from_iter(begins.iter().map(in_hidden));
         if tops.len() > 1 {
             tops = begins.iter().map(|begin| glob(begin)).collect();
         }
         if !hidden {
-            // A file in a hidden folder may be named, the folder may not.
+            // A pattern may name a file inside a hidden directory, but not the hidden directory
+            // itself.
             let named =
                 begins.iter().filter(|it| it.last().is_some_and(|name| name.starts_with('.')));
             rows.extend(named.map(|begin| format!("!{}", glob(begin))));
@@ -97,7 +100,8 @@ impl Chosen {
         Ok(Self { patterns: Patterns::parse(&rows)?, searched })
     }
 
-    /// Puts the files into the store, unless it is stopped. Empty where there are none.
+    /// Stores the selected files and returns their tree, which is empty if nothing matches. Fails
+    /// early if `stop` is cancelled.
     pub(super) fn take(
         &self,
         store: &Store,
@@ -133,7 +137,7 @@ impl Chosen {
         Ok(all)
     }
 
-    /// What the paths in the artifact begin below.
+    /// Returns the directory that paths in the artifact are relative to.
     fn root(&self, workspace: &Workspace) -> PathBuf {
         let mut searched = self.searched.iter();
         let first = searched.next().cloned().unwrap_or_default();
@@ -148,7 +152,7 @@ impl Chosen {
     }
 }
 
-/// Opens what steps call so.
+/// Opens `path`, given as seen by steps.
 fn open(workspace: &Workspace, path: &Path) -> Result<Option<OwnedFd>, ChosenError> {
     let failed = |source| ChosenError::Open { path: path.to_owned(), source };
     open_for(workspace, &workspace.outside(path)).map_err(failed)
@@ -166,12 +170,12 @@ mod tests {
 
     use super::*;
 
-    /// What the original takes of these files, by its README, its own tests and its source.
+    /// The expected files follow the README, tests and source of `actions/upload-artifact`.
     #[test]
     fn an_artifact_has_the_files_that_it_would_have_on_github() {
         let made = Made::new();
         for (paths, files) in [
-            // One path: what is below it, or the file alone.
+            // A single path selects a directory's contents or one file.
             ("dist", "a.txt b.tmp lib/c.txt lib/d.tmp"),
             ("./dist/", "a.txt b.tmp lib/c.txt lib/d.tmp"),
             ("dist/**", "a.txt b.tmp lib/c.txt lib/d.tmp"),
@@ -180,7 +184,7 @@ mod tests {
             ("nothing", ""),
             ("!dist", ""),
             ("# dist\n\n", ""),
-            // Below the first wildcard names stay.
+            // Directory names from the first wildcard onward are preserved.
             ("dist/*.txt", "a.txt"),
             ("dist/**/*.txt", "a.txt lib/c.txt"),
             ("d**/lib/c.txt", "dist/lib/c.txt"),
@@ -189,16 +193,17 @@ mod tests {
             ("d?st/l[ij]b", "dist/lib/c.txt dist/lib/d.tmp"),
             ("dis[t]/a.txt", "a.txt"),
             ("**/c.txt", "dist/lib/c.txt links/dir/c.txt"),
-            // Braces are no pattern; a set that is not closed is none.
+            // Braces and an unclosed bracket are literal.
             ("odd/{a,b}", "{a,b}"),
             ("odd/[x", "[x"),
-            // Several: below what they share, whether it is there or not.
+            // With several paths, names are relative to their common ancestor, even if a path does
+            // not exist.
             ("dist/lib\ndist/a.txt", "a.txt lib/c.txt lib/d.tmp"),
             ("dist/a.txt\nREADME", "README dist/a.txt"),
             ("dist/lib\nnothing", "dist/lib/c.txt dist/lib/d.tmp"),
             ("dist\ndist/lib/*.txt", "a.txt b.tmp lib/c.txt lib/d.tmp"),
             ("dist/*.txt\ndist/*.tmp", "a.txt b.tmp"),
-            // Exclusions, from wherever they begin; the last line that matches decides.
+            // Exclusions can start anywhere, and the last matching line wins.
             ("dist\n!dist/**/*.tmp", "a.txt lib/c.txt"),
             ("dist/lib\ndist/a.txt\n!**/*.tmp", "a.txt lib/c.txt"),
             ("dist/lib\n!./**/d.*", "c.txt"),
@@ -207,17 +212,18 @@ mod tests {
             ("dist\n!dist/lib\ndist/lib/c.txt", "a.txt b.tmp lib/c.txt"),
             ("!dist/lib\ndist", "a.txt b.tmp lib/c.txt lib/d.tmp"),
             ("dist\n! WORKSPACE/dist/lib", "a.txt b.tmp"),
-            // The home, wherever that is.
+            // `~` is the home directory.
             ("~/h.txt", "h.txt"),
             ("~", "h.txt"),
             ("~/h.txt\ndist/a.txt", "h/h.txt w/w/dist/a.txt"),
-            // Hidden ones are left out unless they are named themselves.
+            // Hidden files are excluded, except for files named explicitly inside a hidden
+            // directory.
             ("shown", "f"),
             (".hidden", ""),
             (".hidden/f", "f"),
             (".hidden/*", ""),
             (".hidden/f\nshown", ".hidden/f shown/f"),
-            // Links are what they lead to; those that lead nowhere, or back, are nothing.
+            // Symlinks are followed. Dangling and cyclic symlinks are skipped.
             ("links", "dir/c.txt dir/d.tmp file"),
             ("links/dir", "c.txt d.tmp"),
             ("links/*/c.txt", "dir/c.txt"),
@@ -244,7 +250,7 @@ mod tests {
         assert_eq!(made.taken("up/**/a.txt", false), "sub/to/dist/a.txt");
     }
 
-    /// Steps may call their folders otherwise than the machine does.
+    /// Steps may see their directories at different paths than the host does.
     #[test]
     fn links_lead_where_they_lead_for_steps() {
         let made = Made::new();
@@ -275,7 +281,7 @@ mod tests {
         chosen.take(&made.store, &made.workspace, &stop).expect_err("it ends early");
     }
 
-    /// As packages of a monorepo do: each needs others, which need others.
+    /// The layout resembles a monorepo in which each package links to its dependencies.
     #[test]
     fn an_upload_through_folders_that_lead_to_one_another_ends_and_says_why() {
         let made = Made::new();
@@ -308,7 +314,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let options = StoreOptions { bytes_max: 1 << 30, durable: false };
             let store = Store::open(&dir.path().join("cas"), options).unwrap();
-            // Names of folders above may look like patterns.
+            // A parent directory's name may contain glob characters.
             let root = dir.path().join("a {b}");
             let workspace = Workspace::create(root.clone(), None).unwrap();
             let files = [

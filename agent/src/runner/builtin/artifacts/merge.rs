@@ -1,4 +1,4 @@
-//! `actions/upload-artifact/merge`: makes one artifact of several.
+//! Implements `actions/upload-artifact/merge`, which combines several artifacts into one.
 
 use steading_cas::tree::{Entry, Folder, TreeSummary, load, save};
 use steading_model::Digest;
@@ -16,7 +16,8 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
     let hidden = switch(with, "include-hidden-files", false)?;
     let removes = switch(with, "delete-merged", false)?;
     let mut found = matching(state, text, list(state, host).await?).await?;
-    // What an earlier attempt has merged counts only where its parts may be gone, and is older than those that are there.
+    // Include an earlier attempt's merged artifact only if its inputs may have been deleted. Sort
+    // it first, so that the newer artifacts override it.
     found.sort_by_key(|artifact| artifact.name != name);
     if !removes && found.len() > 1 {
         found.retain(|artifact| artifact.name != name);
@@ -24,7 +25,7 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
     if found.is_empty() {
         return Err(StepEnd::failure(format!("No artifacts found matching pattern '{text}'")));
     }
-    // Until it is uploaded, whatever else needs room.
+    // Pin the files against eviction until the merged artifact is uploaded.
     let blobs = host.blobs.keeping().insisting();
     let failed =
         |error: &dyn std::fmt::Display| cache_end(&format!("cannot merge artifacts: {error}"));
@@ -80,7 +81,7 @@ pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done
     Ok(done)
 }
 
-/// Leaves out what begins with a dot.
+/// Recursively removes entries whose names start with a dot.
 fn show(folder: &mut Folder) {
     folder.entries.retain(|name, _| !name.starts_with('.'));
     for entry in folder.entries.values_mut() {

@@ -1,23 +1,24 @@
-//! The `pattern` of artifacts' names, as minimatch reads it: braces are spelled out, and each text that
-//! comes of it is a glob with bash's `extglob`.
+//! Matches artifact names against the `pattern` input, with minimatch semantics. Braces are
+//! expanded first, and each result is a glob with bash's `extglob` syntax.
 
 use fancy_regex::{RegexBuilder, escape};
 use steading_cas::tree::braces::{bracketed, expand};
 use steading_proto::v1::Artifact;
 
-/// Longest pattern, bytes.
+/// Maximum length of a pattern, in bytes.
 const BYTES_MAX: usize = 4 << 10;
-/// Most `(` of one: each may be a call deeper.
+/// Maximum number of `(` characters in a pattern. This bounds the recursion depth.
 const BRACKETS_MAX: usize = 32;
-/// Longest regular expression that comes of it, bytes: each `!(…)` doubles what follows.
+/// Maximum size in bytes of the generated regular expression. Each `!(…)` duplicates the rest of
+/// the pattern.
 const REGEX_BYTES_MAX: usize = 128 << 10;
-/// Steps that it may go back on one name.
+/// Backtracking limit for matching one name.
 const BACKTRACKS_MAX: usize = 20_000;
 
 const TOO_MUCH: &str = "the pattern is too long or too complex";
 
-/// Those that the pattern means. `!` at its beginning is always that of `all but`, also before a bracket, which
-/// then is one.
+/// Returns the artifacts whose names match the pattern. A leading `!` always negates the whole
+/// pattern, so a `(` directly after it is literal.
 pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, String> {
     let unusable = |why: &dyn std::fmt::Display| format!("invalid pattern `{text}`: {why}");
     let rest = text.trim_start_matches('!');
@@ -37,14 +38,15 @@ pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, 
     Ok(meant)
 }
 
-/// All, and those that also mean names with a dot first.
+/// Translates a pattern to regular expressions. Returns all alternatives, and the subset that may
+/// match names starting with a dot.
 fn regexes(text: &str) -> Result<[Vec<String>; 2], &'static str> {
     if text.len() > BYTES_MAX || text.matches('(').count() > BRACKETS_MAX {
         return Err(TOO_MUCH);
     }
     let (mut done, mut hidden, mut bytes) = (Vec::new(), Vec::new(), 0);
     for text in expand(text).ok_or(TOO_MUCH)? {
-        // A name has no folders.
+        // Artifact names contain no directories.
         let glob = text.trim_start_matches("**/");
         let regex = regex_of(glob)?;
         bytes += regex.len();
@@ -93,10 +95,11 @@ fn regex_of(glob: &str) -> Result<String, &'static str> {
     if regex.len() > REGEX_BYTES_MAX { Err(TOO_MUCH) } else { Ok(regex) }
 }
 
-/// Of what follows a `[`: the set, and what follows that. None where it is not closed.
+/// Translates a character class. `text` starts after the `[`. Returns the class and the remaining
+/// text, or `None` if the class is not closed.
 fn set_of(text: &str) -> Option<(String, &str)> {
     let (not, text) = text.strip_prefix(['!', '^']).map_or(("", text), |text| ("^", text));
-    // `[:digit:]` is written the same in both.
+    // POSIX classes such as `[:digit:]` have the same syntax in globs and regular expressions.
     let ends = |(at, _): &(usize, _)| *at > 0 && !text[..*at].ends_with([':', '\\']);
     let (end, _) = text.match_indices(']').find(ends)?;
     let set = text[..end].replace('[', r"\[").replace(r"\[:", "[:");
@@ -120,7 +123,8 @@ mod tests {
             ("!@(wheel|sdist)-*", "docs a,b .log"),
             ("!docs", "wheel-linux sdist-1 a,b .log"),
             ("!!docs", "docs"),
-            // Seen with minimatch 10.1.1: a trap for who means all others.
+            // As in minimatch 10.1.1, a leading `!(` is not an extglob, so this pattern excludes
+            // nothing.
             ("!(docs|wheel-*)", "wheel-linux sdist-1 docs a,b .log"),
             ("wheel|sdist", ""),
             ("docs{,-old}", "docs"),

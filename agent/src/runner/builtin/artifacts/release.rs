@@ -1,5 +1,7 @@
-//! `steading/release` and `steading/release/download`. The coordinator hashes, and signs; the job carries the
-//! provenance of an image to its registry, with its own login.
+//! Implements `steading/release` and `steading/release/download`.
+//!
+//! The coordinator hashes and signs a release. The job uploads an image's provenance to the
+//! registry with its own credentials.
 
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ use super::chosen::{Chosen, ChosenError};
 use super::{absolute, cache_end, home_of, put};
 use crate::native::deploy::REGISTRY;
 
-/// How long a registry may take for all that is asked of it at once.
+/// Timeout for one registry subcommand, including all of its requests.
 const REGISTRY_MAX: Duration = Duration::from_secs(300);
 
 pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -> Done {
@@ -30,7 +32,7 @@ pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -
     if name.is_empty() || path.is_empty() == image.is_empty() {
         return Err(failed("set `name` and exactly one of `path` and `image`"));
     }
-    // What `docker build` prints may have a tag before the digest.
+    // Strip any tag before the digest, which `docker build` may include.
     let image = match image.split_once('@') {
         Some((named, digest)) => format!(
             "{}@{digest}",
@@ -137,7 +139,8 @@ async fn upload(
     Ok(taken)
 }
 
-/// A step that went well, with what later ones may want to know.
+/// Writes the release's provenance file, and returns a successful result with the release's details
+/// as outputs.
 fn told(work: &mut Work<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, StepEnd> {
     let file = work.state.workspace.put_shared(
         &format!("{}.intoto.jsonl", it.name),

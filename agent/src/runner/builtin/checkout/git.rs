@@ -1,4 +1,5 @@
-//! Starts a checkout's `git`, asks again where a server is away, and judges how it ended.
+//! Runs `git` for a checkout, retries failed network operations, and converts Git's exit status
+//! into a step result.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,17 +16,19 @@ use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 
-/// How often a server is asked, and how long it is left alone in between: where a person waits, and on a farm.
+/// Number of attempts for a network operation. The delay between attempts is `LOCAL_RETRY_DELAY` in
+/// a local run and `FARM_RETRY_DELAY` on a farm.
 pub(super) const FETCH_TRIES: u32 = 3;
 const FETCH_PAUSE: Duration = Duration::from_secs(3);
 const PATIENT_PAUSE: Duration = Duration::from_secs(15);
 
-/// Whether git itself said no: it was neither lost nor ended by somebody.
+/// Whether Git itself exited with an error, as opposed to being cancelled, timed out, killed or
+/// lost.
 pub(super) fn refused(end: &StepEnd) -> bool {
     end.exit.is_some_and(|exit| exit.code.is_some() && !exit.cancelled && !exit.timed_out)
 }
 
-/// `git` in the checkout's folder, as a process of the job.
+/// Runs `git` in the checkout's directory, as a process of the job.
 pub(super) struct Git<'g, 'h> {
     pub(super) host: &'g mut Host<'h>,
     pub(super) checkout: &'g Checkout,
@@ -33,11 +36,11 @@ pub(super) struct Git<'g, 'h> {
     pub(super) env: Vec<(String, String)>,
     pub(super) folder: PathBuf,
     pub(super) workspace: &'g Workspace,
-    /// It is that of the job's container, not the machine's.
+    /// True to use the job container's Git instead of the host's.
     pub(super) is_contained: bool,
     pub(super) timeout: Option<Duration>,
     pub(super) cancel: &'g CancellationToken,
-    /// Of the last question that failed.
+    /// Stderr of the most recent failed `capture` call.
     pub(super) complaint: String,
 }
 
@@ -62,7 +65,8 @@ impl Git<'_, '_> {
         self.ask(arguments).await.map_err(|end| self.given_up(end))
     }
 
-    /// Git says of a private repository only that it is not found, or that it cannot ask for a name.
+    /// Adds a hint about credentials to the final error. For a private repository, Git reports only
+    /// "not found" or a failure to prompt for a user name.
     fn given_up(&self, mut end: StepEnd) -> StepEnd {
         let has_token = self.env.iter().any(|(_, it)| it.ends_with(".extraheader"));
         if !refused(&end) {
@@ -92,7 +96,7 @@ impl Git<'_, '_> {
         self.judge(arguments, exit)
     }
 
-    /// Its answer, which is not shown; what it complains of is, if it fails.
+    /// Runs Git and returns its stdout without logging it. Stderr is logged only on failure.
     pub(super) async fn ask(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
         let (command, mut answer) = (self.command(arguments), Answer::default());
         let (supervisor, command) = place(self.host, self.workspace, self.is_contained, command);
@@ -105,8 +109,8 @@ impl Git<'_, '_> {
         judged.map(|()| String::from_utf8_lossy(&answer.text).into_owned())
     }
 
-    /// Whether the machine's can work for the user of a container. That may not reach the folder there, and ssh refuses
-    /// one who has no name.
+    /// Whether the host's Git can run as the container's user. That user may be unable to access
+    /// the directory on the host, and ssh rejects a user ID that has no name.
     pub(super) async fn works_on_machine(&mut self) -> bool {
         let user = self.workspace.user().filter(|_| self.checkout.ssh.is_some());
         if let Some((id, _)) = user
@@ -156,7 +160,7 @@ impl Git<'_, '_> {
     }
 }
 
-/// Under what it runs, and as whom.
+/// Returns the supervisor to run Git under, and `command` with the matching user and groups.
 fn place<'h>(
     host: &'h mut Host<'_>,
     workspace: &Workspace,
@@ -170,10 +174,10 @@ fn place<'h>(
     (supervisor, Command { user, groups, ..command })
 }
 
-/// Longest answer of git that is taken, bytes.
+/// Maximum number of bytes captured from each of Git's output streams.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// What a program says on its two streams.
+/// The captured stdout and stderr of a Git command.
 #[derive(Default)]
 struct Answer {
     text: Vec<u8>,

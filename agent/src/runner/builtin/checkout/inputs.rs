@@ -1,4 +1,4 @@
-//! What `actions/checkout` is told, as its README has it.
+//! Parses and validates the inputs of `actions/checkout`, as documented in the action's README.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -10,34 +10,36 @@ use super::super::super::end::StepEnd;
 use super::super::super::state::JobState;
 use super::super::{With, input};
 
-/// A checkout that was asked for.
+/// The settings of one checkout step.
 pub(super) struct Checkout {
-    /// `owner/name`.
+    /// The repository, as `owner/name`.
     pub(super) repository: String,
-    /// Another one than the run's source: git has to fetch it. The ref, or the commit; the
-    /// default branch if it is empty.
+    /// The ref or commit that Git must fetch, if the checkout is not of the run's source. An empty
+    /// string means the default branch.
     pub(super) elsewhere: Option<String>,
-    /// The commit that this ref had when the run began.
+    /// The commit that `remote_ref` pointed to when the run started.
     pub(super) at: Option<String>,
     /// The ref under which the run's source is checked out.
     pub(super) named: String,
     /// The run's own branch or tag, if `ref` names it. The checkout follows it to its newest commit.
     pub(super) follows: Option<String>,
-    /// The branch of a simulated pull request, which is at the run's commit whatever `origin` has.
+    /// The head branch of a synthetic pull request. It stays at the run's commit regardless of
+    /// `origin`.
     pub(super) pulled: Option<String>,
     /// The head commit of the run's pull request.
     pub(super) pull_head: Option<String>,
     /// The job has `needs`, so an earlier job may have pushed.
     pub(super) has_earlier_jobs: bool,
-    /// Relative to the workspace.
+    /// The checkout directory, relative to the workspace.
     pub(super) inside: PathBuf,
     pub(super) clean: bool,
     pub(super) depth: Depth,
-    /// Of `origin`.
+    /// The URL of the `origin` remote.
     pub(super) url: String,
-    /// The source has no remote: that address is made up.
+    /// True if the source has no remote, so `url` is a placeholder.
     pub(super) is_nowhere: bool,
-    /// The server that gets the token, with a key too: submodules may want it.
+    /// The HTTP origin that receives the token. It is also set when an SSH key is used, because
+    /// submodules may need the token.
     pub(super) origin: Option<String>,
     pub(super) token: String,
     pub(super) ssh: Option<Ssh>,
@@ -50,7 +52,7 @@ pub(super) struct Checkout {
     pub(super) submodules: Submodules,
 }
 
-/// `ssh-key`, and what goes with it.
+/// The `ssh-key` input and its related settings.
 pub(super) struct Ssh {
     pub(super) key: String,
     pub(super) known_hosts: String,
@@ -96,7 +98,7 @@ impl Checkout {
         let ours = match server.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(&forge)) {
             true => names_of_source(state, !token.is_empty() || ssh.is_some())
                 .any(|known| known == git_ref),
-            // At another server a branch of that name may be anywhere.
+            // On another server, a branch with the same name may point to any commit.
             false => state.github_member("sha").is_some_and(|it| it == git_ref),
         };
         let own = repository.eq_ignore_ascii_case(&own);
@@ -111,14 +113,15 @@ impl Checkout {
             )));
         }
         let is_the_runs = own && (ours || git_ref.is_empty());
-        // A forge's job has brought nothing along.
+        // A job from a forge's CI has no source snapshot, so Git must fetch the commit.
         let at_forge = is_the_runs && state.spec.hired.is_some();
         let at = state.github_member("sha").filter(|_| at_forge && git_ref.is_empty());
         let elsewhere = match at {
             Some(_) => state.github_member("ref"),
             None => (at_forge || !is_the_runs).then(|| git_ref.to_owned()),
         };
-        // A merge is not the branch's commit: a push would publish it there.
+        // Do not check out a merge commit under the head branch's name, because a push would
+        // publish the merge there.
         let github = &state.spec.contexts["github"];
         let head = &github["event"]["pull_request"]["head"]["sha"];
         let is_head = !git_ref.is_empty() && github["head_ref"] == git_ref;
@@ -140,20 +143,20 @@ impl Checkout {
                 && !name.starts_with("refs/pull/")
                 && !is_promotion
         });
-        // A simulated pull request has no merge commit and no head repository. A real one may be
-        // from a fork, whose branch can have the name of any branch of `origin`.
+        // A synthetic pull request has no merge commit and no head repository. A real one may come
+        // from a fork, whose branch can have the same name as any branch of `origin`.
         let is_simulated =
             github["event"]["pull_request"]["head"].get("repo").is_none() && *head == github["sha"];
-        // The base branch stays where it is, or nothing would differ from it.
+        // Never move the base branch, or the pull request would have no diff against it.
         let pulled = state
             .github_member("head_ref")
             .filter(|name| is_simulated && github["base_ref"] != **name);
         let pull_head = head.as_str().filter(|_| is_head).map(str::to_owned);
-        // The run's own repository is where its source came from.
+        // For the run's own repository, use the URL that its source came from.
         let known = state
             .github_member("repositoryUrl")
             .filter(|url| own && server.is_none() && !url.starts_with("git://"));
-        // That name is made up here, and may be anybody's at the forge.
+        // A `local/` repository name is a placeholder, and could belong to anyone on the forge.
         let is_nowhere =
             own && repository.starts_with("local/") && known.is_none() && server.is_none();
         if is_nowhere && !is_the_runs {
@@ -191,7 +194,7 @@ impl Checkout {
             is_nowhere,
             token,
             ssh,
-            // One that is empty means no, unlike the others.
+            // Unlike the other boolean inputs, an empty value means false.
             persist_credentials: flag(
                 with,
                 "persist-credentials",
@@ -217,7 +220,7 @@ impl Checkout {
         !self.is_nowhere && (self.follows.is_some() || self.depth.tags)
     }
 
-    /// How steps call its folder, as git does: without a slash at the end.
+    /// Returns the checkout directory as seen by steps. Like Git's paths, it has no trailing slash.
     pub(super) fn folder(&self, state: &JobState<'_>) -> PathBuf {
         let mut folder = state.workspace.seen().workspace.clone();
         folder.extend(self.inside.components());
@@ -225,14 +228,16 @@ impl Checkout {
     }
 }
 
-/// `SCHEME://HOST[:PORT]`, where it is a server that takes tokens.
+/// Returns `SCHEME://HOST[:PORT]` for an HTTP(S) URL. Other URLs cannot use a token and yield
+/// `None`.
 fn origin(url: &str) -> Option<String> {
     let after = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
     let end = url.len() - after.len() + after.find('/').unwrap_or(after.len());
     Some(url[..end].to_owned())
 }
 
-/// The address by ssh of a repository that is served by HTTP. Neither the port nor the path of `server` count there.
+/// Converts a repository's HTTP(S) URL to its SSH address. The port and any path prefix of `server`
+/// are dropped.
 fn by_ssh(url: &str, server: &str, user: &str) -> Option<String> {
     let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
     let (place, path) = rest.split_once('/')?;
@@ -243,24 +248,25 @@ fn by_ssh(url: &str, server: &str, user: &str) -> Option<String> {
     Some(format!("{user}@{}:{path}.git", host.map_or(place, |(host, _)| host)))
 }
 
-/// The refs by which a checkout gets what the run has brought along.
+/// Returns the `ref` values for which a checkout uses the run's source.
 fn names_of_source(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item = String> {
     let github = &state.spec.contexts["github"];
     let (event, pull) = (&github["event"], &github["event"]["pull_request"]);
-    // A fork's branch may be called like any of the repository's own.
+    // A fork's branch can have the same name as a branch of the base repository.
     let from = &pull["head"]["repo"]["id"];
     let is_fork = [&event["repository"]["id"], &pull["base"]["repo"]["id"]]
         .iter()
         .any(|own| !own.is_null() && *own != from && !pull.is_null());
-    // Who asks for a forge's pull request by its branch mostly wants to push there: that takes the branch itself.
+    // A job with credentials that checks out a real pull request by branch name usually pushes to
+    // it, so it needs the branch itself.
     let pushes = may_push && !from.is_null() && state.spec.hired.is_none();
     let by_head = !pushes && !is_fork && github["event_name"] != "pull_request_target";
     let names = ["ref", "ref_name", "sha"].into_iter().chain(by_head.then_some("head_ref"));
     names.filter_map(|name| state.github_member(name))
 }
 
-/// Whether this is what a stranger proposes, in an event that is trusted: the action refuses that since release 7, and in
-/// the last one of each before.
+/// Whether the checkout would fetch a fork's pull request code during a privileged event. The
+/// original action refuses this since v7, and in the latest release of each earlier major version.
 fn is_of_a_fork(github: &Value, repository: &str, git_ref: &str) -> bool {
     let event = &github["event"];
     let (pull, run) = (&event["pull_request"], &event["workflow_run"]);
@@ -268,7 +274,7 @@ fn is_of_a_fork(github: &Value, repository: &str, git_ref: &str) -> bool {
         (Some("pull_request_target"), _) => {
             (&pull["head"]["repo"], [&pull["head"]["sha"], &pull["merge_commit_sha"]])
         }
-        // Its `head_sha` is the target's.
+        // For this trigger, `head_sha` is a commit of the base repository.
         (Some("workflow_run"), Some("pull_request_target")) => {
             (&run["head_repository"], [&run["head_commit"]["id"]; 2])
         }
@@ -287,12 +293,13 @@ fn is_of_a_fork(github: &Value, repository: &str, git_ref: &str) -> bool {
             || commits.iter().any(|it| is(it, git_ref)))
 }
 
-/// Whether an input says `true`. Anything else means no, as the action has it.
+/// Parses a boolean input. As in the original action, any value other than `true` is false.
 fn flag(with: &With, name: &str, default: bool) -> bool {
     input(with, name).map_or(default, |value| value.eq_ignore_ascii_case("true"))
 }
 
-/// As the action reads them: what is no number, or less than one, is all.
+/// Parses `fetch-depth` and `fetch-tags`. As in the original action, a depth that is not a number
+/// or is less than 1 means the full history.
 fn depth(with: &With) -> Depth {
     let commits = input(with, "fetch-depth").map_or(Some(1.0), |text| text.parse::<f64>().ok());
     let commits = commits.filter(|commits| *commits >= 1.0).unwrap_or(0.0);
@@ -301,8 +308,8 @@ fn depth(with: &With) -> Depth {
     if depth.commits == 0 { Depth::ALL } else { depth }
 }
 
-/// Where the tree goes, relative to the workspace. Links on the way are looked at when
-/// it is opened.
+/// Returns the checkout directory relative to the workspace. The check is lexical, and symlinks are
+/// checked when the directory is opened.
 fn destination(workspace: &Path, path: &str) -> Result<PathBuf, StepEnd> {
     let relative = Path::new(path);
     let relative = relative.strip_prefix(workspace).unwrap_or(relative);

@@ -51,7 +51,8 @@ enum Missing {
 }
 
 impl Git<'_, '_> {
-    /// Returns the commit that is checked out, if it is no longer the run's commit.
+    /// Updates the checkout from `origin`. Returns the checked-out commit if it differs from the
+    /// run's commit.
     pub(super) async fn catch_up(&mut self, written: &Written) -> Result<Option<String>, StepEnd> {
         let checkout = self.checkout;
         if written.lacks_history {
@@ -78,8 +79,8 @@ impl Git<'_, '_> {
         }
     }
 
-    /// The output of `git ls-remote` for a ref and the requested tags. `None` if the checkout
-    /// continues without `origin`.
+    /// Returns the output of `git ls-remote` for a ref and any requested tags, or `None` if the
+    /// checkout continues without `origin`.
     async fn list(&mut self, name: &str) -> Result<Option<String>, StepEnd> {
         const STALE: &str = "cannot read `origin`, so this checkout has the branches and tags of \
             the run's source, without any later pushes; a private repository requires the `token` \
@@ -123,7 +124,7 @@ impl Git<'_, '_> {
         let Depth { commits, tags } = self.checkout.depth;
         let commit = self.ask(&["rev-parse", "HEAD"]).await?;
         let commit = commit.trim();
-        // The largest depth is what `--unshallow` means.
+        // This maximum depth is equivalent to `--unshallow`.
         let depth = format!("--depth={}", if commits == 0 { i32::MAX as u32 } else { commits });
         let mut arguments = [&FETCH[..], &["--prune"]].concat();
         arguments.extend((deepens || commits > 0 && missing == Missing::Refs).then_some(&*depth));
@@ -140,19 +141,21 @@ impl Git<'_, '_> {
             true => self.fetch_or_warn(&arguments).await?,
             false => drop(self.ask_again(&arguments).await?),
         }
-        // The run's own branch or tag stays at the run's commit, wherever the remote has it.
+        // Keep the run's own branch or tag at the run's commit, even if it has moved on the remote.
         let before = before.lines().filter_map(|line| line.split_once(' '));
         for (name, object) in before.filter(|(name, _)| own.contains(name)) {
             let there = ["rev-parse", "--quiet", "--verify", &format!("{name}^{{commit}}")];
             if !self.ask(&there).await.is_ok_and(|it| it.trim() == commit) {
-                // Git refuses if the remote has a branch `fix/a` and the run's branch is `fix`.
+                // This may fail, for example if the remote has a branch `fix/a` and the run's
+                // branch is `fix`.
                 self.succeeds(&["update-ref", name, object]).await?;
             }
         }
         Ok(())
     }
 
-    /// A farm retries during an outage and then fails. A local run warns at once and continues.
+    /// Fetches missing history. On a farm, retries during an outage and then fails. In a local run,
+    /// warns immediately and continues.
     async fn fetch_or_warn(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
         let insists = self.host.library.is_patient() && !self.checkout.is_nowhere;
         for left in (0..FETCH_TRIES).rev() {
@@ -191,7 +194,8 @@ impl Git<'_, '_> {
         if [Some(&*commit), last_seen, self.checkout.pull_head.as_deref()].contains(&Some(tip)) {
             return Ok(None);
         }
-        // For an unpushed commit, the fetch must reach far enough to show whether the tip has it.
+        // For an unpushed commit, fetch without a depth limit to find out whether the tip contains
+        // the commit.
         let (is_pushed, commits) = (last_seen == Some(&*commit), self.checkout.depth.commits);
         let depth = format!("--depth={commits}");
         let mut arguments = FETCH.to_vec();
@@ -238,7 +242,8 @@ impl Git<'_, '_> {
         Ok(Some(tip))
     }
 
-    /// Whether Git exits with 0. An error means that it did not run to its end.
+    /// Runs Git and returns whether it exited with 0. Returns an error if Git did not run to
+    /// completion.
     async fn succeeds(&mut self, arguments: &[&str]) -> Result<bool, StepEnd> {
         match self.ask(arguments).await {
             Err(end) if !refused(&end) => Err(end),

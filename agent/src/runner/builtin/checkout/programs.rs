@@ -1,4 +1,5 @@
-//! What only git can do for a checkout, by the steps of `actions/checkout`.
+//! The parts of a checkout that need Git: fetching, sparse checkout, LFS and submodules. The
+//! commands follow those of `actions/checkout`.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +19,13 @@ pub(super) const TAGS: &str = "+refs/tags/*:refs/tags/*";
 
 const RENEW: &str = include_str!("renew.sh");
 
-/// What a checkout leaves to be found as its outputs.
+/// The outputs of the checkout step.
 type Outputs = Vec<(String, String)>;
 
-/// How the git of later steps finds its credentials.
+/// Git settings through which later steps find the checkout's credentials.
 struct Kept {
     includes: Vec<Include>,
-    /// `core.sshCommand`.
+    /// The value of `core.sshCommand`.
     ssh: Option<String>,
 }
 
@@ -123,7 +124,8 @@ async fn check_out(
     Ok(vec![("ref".to_owned(), named), ("commit".to_owned(), commit)])
 }
 
-/// As a step's, with the token for what git itself starts.
+/// Builds Git's environment: the step's variables, plus credential settings that Git's subprocesses
+/// inherit.
 fn environment(
     work: &Work<'_, '_, '_>,
     checkout: &Checkout,
@@ -137,7 +139,7 @@ fn environment(
         env.insert("GIT_CEILING_DIRECTORIES".to_owned(), path_text(above));
     }
     env.insert("GIT_TERMINAL_PROMPT".to_owned(), "0".to_owned());
-    // What git complains of is read.
+    // Force English, because Git's error messages are parsed.
     env.insert("LANGUAGE".to_owned(), "en".to_owned());
     let mut settings = Vec::new();
     if let (Some(origin), Some(header)) = (&checkout.origin, header(state, checkout)?) {
@@ -158,20 +160,21 @@ fn environment(
 }
 
 impl Git<'_, '_> {
-    /// An empty repository that knows where the other one is.
+    /// Initializes the repository and configures its `origin` remote and credentials.
     async fn begin(&mut self, kept: &Kept) -> Result<(), StepEnd> {
         let url = self.checkout.url.clone();
         self.run(&["init", "--quiet", "."]).await?;
-        // One of an earlier checkout may be there, where nothing was to be cleaned.
+        // Set the URL instead of adding a remote, because `clean: false` may keep an earlier
+        // checkout.
         self.run(&["config", "remote.origin.url", &url]).await?;
         self.run(&["config", "remote.origin.fetch", BRANCHES]).await?;
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
-        // Git 2.54 would repack in the background all the same.
+        // Without this, Git 2.54 repacks in the background despite `gc.auto=0`.
         self.run(&["config", "--local", "maintenance.auto", "false"]).await?;
         if let Some(ssh) = &kept.ssh {
             self.run(&["config", "--local", "core.sshCommand", ssh]).await?;
         } else if !self.checkout.clean && !self.checkout.persist_credentials {
-            // Mostly there is none.
+            // Ignore the error, because the setting usually does not exist.
             let _ = self.ask(&["config", "--local", "--unset", "core.sshCommand"]).await;
         }
         for Include { condition, path } in &kept.includes {
@@ -180,7 +183,8 @@ impl Git<'_, '_> {
         Ok(())
     }
 
-    /// Brings the ref or the commit. Returns what to check out, and for a branch where it is.
+    /// Fetches a ref or commit. Returns the name to check out and, for a branch, its
+    /// remote-tracking ref.
     async fn fetch(&mut self, wanted: &str) -> Result<(String, Option<String>), StepEnd> {
         let is_short = !wanted.starts_with("refs/");
         let wanted = match wanted {
@@ -197,12 +201,13 @@ impl Git<'_, '_> {
         } else {
             Vec::new()
         };
-        // An earlier checkout may have left less than is wanted now.
+        // An earlier checkout may have left a shallow repository.
         let is_shallow = commits == 0
             && self.ask(&["rev-parse", "--is-shallow-repository"]).await?.trim() == "true";
         let from = self.checkout.at.as_ref().unwrap_or(&wanted);
         if self.checkout.at.is_some() && commits == 0 {
-            // Two specs must not lead to one ref, and the branch may have moved on.
+            // Fetch all branches separately first. The branch may have moved past the pinned
+            // commit, and two refspecs cannot update the same ref.
             self.try_again(
                 &[&["fetch", "--no-tags", "origin"][..], &[&specs[0], &specs[1]]].concat(),
             )
@@ -216,7 +221,7 @@ impl Git<'_, '_> {
         } else if let Some(pull) = named("refs/pull/") {
             specs.push(format!("+{from}:refs/remotes/pull/{pull}"));
         } else if specs.is_empty() || !(tags && wanted.starts_with("refs/tags/")) {
-            // With `v1` comes `v1.2.3`, which `git describe` wants.
+            // For `v1`, also fetch tags such as `v1.2.3`, which `git describe` needs.
             let more = if is_short { "*" } else { "" };
             specs.push(format!("+{wanted}{more}:{wanted}{more}"));
         }
@@ -251,7 +256,7 @@ impl Git<'_, '_> {
         Ok((wanted, None))
     }
 
-    /// Of a branch, or else a tag.
+    /// Resolves a short name to a full ref on the remote, preferring a branch over a tag.
     async fn full_name(&mut self, name: &str) -> Result<String, StepEnd> {
         let names = ["refs/heads/", "refs/tags/"].map(|kind| format!("{kind}{name}"));
         let told =
@@ -274,20 +279,21 @@ impl Git<'_, '_> {
         })
     }
 
-    /// As an earlier checkout may have left it.
+    /// Whether an earlier checkout left sparse checkout enabled.
     async fn is_sparse(&mut self) -> bool {
         let asked = self.ask(&["config", "--default=false", "core.sparseCheckout"]).await;
         asked.is_ok_and(|it| it.trim() == "true")
     }
 
-    /// Keeps only what `sparse-checkout` names.
+    /// Applies the `sparse-checkout` input, if it is set.
     async fn leave_out(&mut self) -> Result<(), StepEnd> {
         if self.checkout.sparse.is_empty() {
             return Ok(());
         }
         let cone = if self.checkout.sparse_cone { "--cone" } else { "--no-cone" };
         let mut arguments = vec!["sparse-checkout", "set", cone];
-        // The original asks before there are files, so that git takes the name of one for a folder's.
+        // Add a trailing slash so that Git treats each name as a directory. The original action
+        // gets that effect by running this before any files exist.
         let end = if self.checkout.sparse_cone { "/" } else { "" };
         let named = Vec::from_iter(
             self.checkout
@@ -299,13 +305,14 @@ impl Git<'_, '_> {
         self.run(&arguments).await
     }
 
-    /// Whether all of them came along. A pull then only fills `.git`, and fails for one that was not pushed.
+    /// Whether the contents of all LFS files are already present. A pull then only fills `.git`,
+    /// and fails for files that were never pushed.
     async fn has_large_files(&mut self) -> bool {
         let is_whole = |line: &str| line.split(' ').nth(1) == Some("*");
         self.ask(&["lfs", "ls-files"]).await.is_ok_and(|all| all.lines().all(is_whole))
     }
 
-    /// Large files and submodules, as far as they are wanted and not there.
+    /// Fetches LFS files and submodules, if they are requested and missing.
     async fn bring_files(&mut self, kept: &Kept, fetched: bool) -> Result<(), StepEnd> {
         if self.checkout.lfs {
             self.run(&["lfs", "install", "--local"]).await?;
@@ -326,7 +333,8 @@ impl Git<'_, '_> {
             Submodules::Yes => &[],
             Submodules::Recursive => &["--recursive"],
         };
-        // Those that came along learn where they are from, each before those in it.
+        // Configure the remotes of submodules that came with the source, parents before nested
+        // ones.
         const NAME: &str = "test ! -e .gitmodules || { git submodule --quiet init && git submodule --quiet sync; }";
         self.run(&["submodule", "init"]).await?;
         self.run(&["submodule", "sync"]).await?;
@@ -339,11 +347,13 @@ impl Git<'_, '_> {
             );
             self.run(&["submodule", "--quiet", "foreach", "eval \"$RENEW\""]).await?;
         }
-        // So that each `.git` is one line, the same in every run: `hashFiles` reads it.
+        // Make each submodule's `.git` a one-line file that is the same in every run, because
+        // `hashFiles` reads it.
         self.run(&["submodule", "--quiet", "absorbgitdirs"]).await?;
         let depth = format!("--depth={}", self.checkout.depth.commits);
         let mut update = vec!["-c", "protocol.version=2", "submodule", "update", "--init"];
-        // What a person has changed in one is to be tried.
+        // Do not force the update for the run's own source, so that local changes in submodules are
+        // kept.
         update.extend(fetched.then_some("--force"));
         if self.checkout.depth.commits > 0 {
             update.push(&depth);

@@ -1,4 +1,5 @@
-//! A checkout with `ssh-key`: its files lie with the token's, and the repository's settings only name them.
+//! Supports the `ssh-key` input. The key and known-hosts files are stored next to the token file,
+//! and the repository's configuration contains only their paths.
 
 use super::super::super::end::StepEnd;
 use super::super::super::state::{JobState, path_text};
@@ -7,16 +8,18 @@ use super::token::stem;
 use crate::containers::FILES_OF_IMAGES;
 use crate::workspace::Workspace;
 
-/// From "GitHub's SSH key fingerprints" of its documentation: SHA256:+DiY3wvvV6TuJJhbpZisF/zLDA0zPMSvHdkr4UvCOqU.
+/// GitHub's host key, from "GitHub's SSH key fingerprints" in its documentation:
+/// SHA256:+DiY3wvvV6TuJJhbpZisF/zLDA0zPMSvHdkr4UvCOqU.
 const GITHUB: &str =
     "github.com ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl";
 
-/// What git is to start for ssh: in steps, and in an action that is an image, which calls the folder otherwise.
+/// Returns the SSH command for Git. The command works both in ordinary steps and in Docker actions,
+/// which see the key's directory at a different path.
 pub(super) fn command(state: &JobState<'_>, checkout: &Checkout) -> Option<String> {
     let ssh = checkout.ssh.as_ref()?;
     let name = name(checkout, ssh);
     let ours = path_text(&state.workspace.seen().files).replace('\'', r"'\''");
-    // Within quotes of ssh, which has tokens like `%h`.
+    // Escape the path for ssh, which parses quotes and expands tokens such as `%h`.
     let said = ours.replace('%', "%%").replace('"', r#"\""#);
     let folder =
         format!("$(test -e '{ours}/{name}.key' && echo '{said}' || echo {FILES_OF_IMAGES})");
@@ -26,12 +29,12 @@ pub(super) fn command(state: &JobState<'_>, checkout: &Checkout) -> Option<Strin
     ))
 }
 
-/// Writes the files that [`command`] names.
+/// Writes the key and known-hosts files that [`command`] refers to.
 pub(super) fn write(state: &JobState<'_>, checkout: &Checkout) -> Result<(), StepEnd> {
     let Some(ssh) = &checkout.ssh else { return Ok(()) };
     let (key, hosts) = (format!("{}\n", ssh.key), format!("{}\n{GITHUB}\n", ssh.known_hosts));
     for (end, text) in [("key", key), ("hosts", hosts)] {
-        // The steps' own: ssh takes no key that others may read.
+        // Make the files private to the job's user, because ssh rejects a key that others can read.
         let put = state.workspace.put_shared(
             &format!("{}.{end}", name(checkout, ssh)),
             text.as_bytes(),
@@ -44,7 +47,8 @@ pub(super) fn write(state: &JobState<'_>, checkout: &Checkout) -> Result<(), Ste
     Ok(())
 }
 
-/// Where no credentials are to stay, removes the keys of all checkouts into this folder: submodules may still name one.
+/// With `persist-credentials: false`, removes the keys of every checkout into this directory.
+/// Submodules may still refer to an earlier checkout's key.
 pub(super) fn forget(state: &JobState<'_>, checkout: &Checkout) -> Result<(), StepEnd> {
     if checkout.persist_credentials {
         return Ok(());
@@ -54,7 +58,8 @@ pub(super) fn forget(state: &JobState<'_>, checkout: &Checkout) -> Result<(), St
     removed.map_err(|error| StepEnd::failure(format!("cannot remove the `ssh-key` files: {error}")))
 }
 
-/// Another one for each key: a step may have moved an earlier checkout out of this folder.
+/// Returns the base name of the key's files. It depends on the key, because a step may have moved
+/// an earlier checkout with another key out of this directory.
 fn name(checkout: &Checkout, ssh: &Ssh) -> String {
     let what = blake3::hash(format!("{}\0{}", ssh.key, ssh.known_hosts).as_bytes()).to_hex();
     format!("{}-{what:.8}", stem(checkout))

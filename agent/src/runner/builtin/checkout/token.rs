@@ -1,6 +1,11 @@
-//! Where the git of later steps finds a checkout's token: as with the action's release 6, by `includeIf` and a file
-//! `git-credentials-*.config` in RUNNER_TEMP. Actions that have a token of their own take one of these away, for GitHub
-//! refuses a request with two. Here that file only names another one, which no cached step gets, and no artifact that does not name it.
+//! Persists a checkout's token for Git in later steps.
+//!
+//! As in v6 of the original action, the repository's configuration has an `includeIf` for a file
+//! `git-credentials-*.config` in `RUNNER_TEMP`. Actions that use their own token remove the include
+//! or the file, because GitHub rejects a request with two tokens.
+//!
+//! Here that file only includes a second file, which holds the token. Cached steps never see the
+//! second file, and an artifact contains it only if the artifact names it explicitly.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +18,7 @@ use super::inputs::Checkout;
 use crate::containers::{FILES_OF_IMAGES, WORKSPACE_OF_IMAGES};
 use crate::workspace::TOKEN_FILES;
 
-/// An `includeIf` of the repository's settings.
+/// An `includeIf` entry in the repository's Git configuration.
 pub(super) struct Include {
     pub(super) condition: String,
     pub(super) path: String,
@@ -30,8 +35,11 @@ impl Include {
     }
 }
 
-/// Writes the token down. Returns what leads there from the checkout, from its worktrees and from an action that is an image.
-/// If none is to stay, nothing, and its file is emptied: submodules that are left as they are still ask that of an earlier checkout.
+/// Writes the token file. Returns the `includeIf` entries that load it from the checkout, its
+/// worktrees and Docker actions.
+///
+/// If no token is to be persisted, returns no entries and empties the file, because existing
+/// submodules may still include it from an earlier checkout.
 pub(super) fn keep(state: &JobState<'_>, checkout: &Checkout) -> Result<Vec<Include>, StepEnd> {
     let line = header(state, checkout)?.filter(|_| checkout.persist_credentials);
     if line.is_none() && checkout.clean && checkout.persist_credentials {
@@ -56,7 +64,7 @@ pub(super) fn keep(state: &JobState<'_>, checkout: &Checkout) -> Result<Vec<Incl
     ])
 }
 
-/// Fills the token's file. Returns its name, and its path for steps.
+/// Writes `text` to the token file. Returns the file's name and its path as seen by steps.
 pub(super) fn write(
     state: &JobState<'_>,
     checkout: &Checkout,
@@ -67,7 +75,7 @@ pub(super) fn write(
     Ok((name, file))
 }
 
-/// What the names of this checkout's files begin with.
+/// Returns the file name prefix of this checkout's credential files.
 pub(super) fn stem(checkout: &Checkout) -> String {
     let folder = blake3::hash(checkout.inside.as_os_str().as_encoded_bytes()).to_hex();
     format!("{TOKEN_FILES}{folder:.16}")
@@ -77,7 +85,8 @@ fn failed(error: impl std::fmt::Display) -> StepEnd {
     StepEnd::failure(format!("cannot write the Git credentials file: {error}"))
 }
 
-/// The line of a request that holds the token, if there is one and a server to take it.
+/// Returns the HTTP authorization header and masks its value. Returns `None` if there is no token
+/// or the remote does not use HTTP.
 pub(super) fn header(state: &JobState<'_>, checkout: &Checkout) -> Result<Option<String>, StepEnd> {
     if checkout.token.is_empty() || checkout.origin.is_none() {
         return Ok(None);

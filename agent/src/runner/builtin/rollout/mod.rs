@@ -40,18 +40,20 @@ use super::{Done, With};
 use crate::native::deploy::REGISTRY;
 use plan::{Plan, Probes, Script, Weights};
 
-/// How long a shift may take, a probe at least, and `observe`.
+/// Timeout for a traffic shift. A probe's timeout is `PROBE_TIMEOUT_MIN` or the probe interval,
+/// whichever is longer.
 const SHIFT_MAX: Duration = Duration::from_secs(900);
 const PROBE_MAX: Duration = Duration::from_secs(10);
 const OBSERVE_MAX: Duration = Duration::from_secs(30);
 
-/// A return has so many tries, each as long as the way there may be.
+/// Number of attempts for a rollback. Each has the same timeout as a forward shift.
 const RETURN_TRIES: u32 = 3;
 
-/// Between two of these, and between two looks at what serves at most.
+/// Maximum delay between rollback attempts, and between observations of the live traffic.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Longest handle, bytes.
+/// Maximum length in bytes of a handle, the platform's name for a release as printed by the `shift`
+/// script.
 const HANDLE_BYTES_MAX: usize = 200;
 
 struct Rollout<'p, 's, 'h> {
@@ -60,18 +62,19 @@ struct Rollout<'p, 's, 'h> {
     plan: Plan,
     orders: v1::RolloutOrders,
     at: v1::Rollout,
-    /// Of this attempt.
+    /// Number of phase records sent during this job attempt.
     words: u32,
     shifts: u64,
     probes: Probes,
-    /// Ends what is being done: somebody's cancel, until a return begins.
+    /// Cancels the current operation. It follows the step's cancellation until a rollback starts,
+    /// and only the agent's stop signal after that.
     cancel: CancellationToken,
 }
 
-/// Why it does not go on.
+/// The reason why a rollout cannot continue.
 enum Halt {
     Failed(String),
-    /// This attempt may do nothing more.
+    /// This job attempt must take no further action, not even a rollback.
     Over(Box<StepEnd>),
 }
 
@@ -107,7 +110,7 @@ impl Rollout<'_, '_, '_> {
         self.orders = self.say(Phase::Observing).await?;
         self.at = self.orders.rollout.take().unwrap_or_default();
         let halted = match self.at.phase() {
-            // The attempt before may have been lost in `finish`.
+            // The previous attempt may have been lost while running `finish`.
             phase @ (Phase::Live | Phase::Returned) => return self.end(phase).await,
             Phase::Stopped | Phase::Stuck => return Err(self.verdict()),
             _ if self.orders.rollback => return self.roll_back().await,
@@ -129,7 +132,8 @@ impl Rollout<'_, '_, '_> {
         }
         let steps = match &self.at.old {
             old if old.is_empty() => vec![0, 100],
-            // What is live already is set, and checked, again: its settings may be new.
+            // The release is already live. Shift and check it again, because its settings may have
+            // changed.
             old if *old == self.at.new => vec![100],
             _ => self.plan.steps.clone(),
         };
@@ -145,11 +149,12 @@ impl Rollout<'_, '_, '_> {
             self.unless_cancelled(|it| it.say(phase)).await?;
             self.check(time).await?;
         }
-        // Somebody may have turned it back by hand meanwhile.
+        // Verify the traffic again, in case someone reverted it manually in the meantime.
         self.until_it_serves(self.plan.settle).await
     }
 
-    /// Whether what serves is what the farm knows of, and can be gone back to.
+    /// Verifies that the live release matches the farm's record and is still available as a
+    /// rollback target.
     async fn look_first(&mut self) -> Result<(), Halt> {
         let known = Weights::of([(&self.at.old, 100), ("", 0)]);
         if let Some(serves) = self.observe().await?.filter(|it| *it != known) {
@@ -183,7 +188,7 @@ impl Rollout<'_, '_, '_> {
                      or set `returns: false`"
                 )));
             }
-            // The platform may have a login that the job lacks.
+            // Only warn, because the platform may have registry credentials that the job lacks.
             Err(Halt::Failed(_)) if !self.cancel.is_cancelled() => {
                 self.work.output.warning(&format!(
                     "cannot verify that the rollback image `{image}` is still in the registry"
@@ -215,7 +220,8 @@ impl Rollout<'_, '_, '_> {
 
     async fn until_it_serves(&mut self, time: Duration) -> Result<(), Halt> {
         let (until, wanted) = (Instant::now() + time, self.wanted());
-        // Once more after the end, which may have passed while the job was frozen.
+        // Always observe once more after the deadline, which may have passed while the job was
+        // frozen.
         loop {
             let is_last = Instant::now() >= until;
             match self.observe().await {
@@ -232,7 +238,7 @@ impl Rollout<'_, '_, '_> {
         }
     }
 
-    /// Ends with a probe that passed.
+    /// Runs `check` probes for the duration `time`. Succeeds only after a passing probe.
     async fn check(&mut self, time: Duration) -> Result<(), Halt> {
         let (Some(script), every) = (self.plan.check.clone(), self.plan.every) else {
             return self.rest(Instant::now() + time).await;
@@ -274,7 +280,8 @@ impl Rollout<'_, '_, '_> {
         self.end(if is_back? { Phase::Returned } else { Phase::Stuck }).await
     }
 
-    /// At once to 100, whatever serves, and whoever cancels.
+    /// Performs a requested rollback: shifts all traffic at once, regardless of the live release
+    /// and of cancellation.
     async fn roll_back(&mut self) -> Result<(), Halt> {
         self.at.weight = 100;
         self.say(Phase::Shifting).await?;
@@ -282,7 +289,8 @@ impl Rollout<'_, '_, '_> {
         self.end(if is_back { Phase::Live } else { Phase::Stuck }).await
     }
 
-    /// Whether the shift came about.
+    /// Performs the current shift with retries, ignoring cancellation. Returns true if the shift
+    /// succeeded.
     async fn insist(&mut self) -> Result<bool, Halt> {
         self.cancel = self.work.state.stop.child_token();
         for tries in 1..=RETURN_TRIES {
@@ -340,7 +348,8 @@ impl Rollout<'_, '_, '_> {
         Halt::Failed(format!("{outcome}: {}", self.at.why))
     }
 
-    /// From now on it is in this phase. Resolves when that is written down, and borrows nothing.
+    /// Enters `phase`. The returned future resolves once the coordinator has recorded the phase,
+    /// and does not borrow `self`.
     fn say(
         &mut self,
         phase: Phase,
@@ -389,11 +398,11 @@ impl Rollout<'_, '_, '_> {
         }
     }
 
-    /// None where nobody says.
+    /// Returns the current traffic weights, or `None` if the rollout has no `observe` script.
     async fn observe(&mut self) -> Result<Option<Weights>, Halt> {
         let Some(script) = self.plan.observe.clone() else { return Ok(None) };
         let said = self.script("observe", &script, OBSERVE_MAX, true).await?;
-        // A short secret is in many a digest.
+        // Do not mask digests, in which a short secret can occur by chance.
         let is_digest = |it: &str| {
             it.strip_prefix("sha256:")
                 .is_some_and(|it| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit()))
@@ -457,7 +466,7 @@ impl Rollout<'_, '_, '_> {
     }
 }
 
-/// The agent leaves, or has lost the lease.
+/// The halt for an agent that is shutting down or has lost the lease.
 fn left() -> Halt {
     let class = Some(FailureClass::AgentLost);
     Halt::Over(Box::new(StepEnd {

@@ -1,4 +1,5 @@
-//! What a rollout is told, and the two judgements that it makes.
+//! Parses the inputs of `steading/rollout`, and interprets probe results and observed traffic
+//! weights.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,25 +12,28 @@ use crate::native::deploy::{CLOUD_RUN, KUBERNETES};
 
 const STEPS_MAX: usize = 20;
 
-/// It goes back where so many probes in a row fail, or so many of the last ten.
+/// The rollout is rolled back after this many consecutive probe failures, or after
+/// `RECENT_FAILURES_MAX` failures among the last ten probes.
 const IN_A_ROW_MAX: usize = 2;
 const OF_TEN_MAX: usize = 3;
 
-/// Longest that anything of it is said to take.
+/// Maximum value of any duration input.
 const DURATION_MAX: Duration = Duration::from_secs(7 * 86_400);
 
-/// Longest name of what serves, bytes.
+/// Maximum length in bytes of a release name printed by `observe`.
 const NAME_BYTES_MAX: usize = 300;
 
 pub(super) struct Plan {
-    /// Per cent for the new release, rising to 100.
+    /// The percentages of traffic for the new release, increasing to 100.
     pub(super) steps: Vec<u32>,
     pub(super) shift: Script,
     pub(super) observe: Option<Script>,
     pub(super) check: Option<Script>,
-    /// After it is over.
+    /// Cleanup script that runs after the rollout completes or is rolled back.
     pub(super) finish: Option<Script>,
-    /// For how long each step is checked, and the last; between two probes; until weights are as they were set.
+    /// How long each intermediate step is checked. `watch` is the same for the final step, `every`
+    /// is the interval between probes, and `settle` is the time allowed for new weights to take
+    /// effect.
     pub(super) each: Duration,
     pub(super) watch: Duration,
     pub(super) every: Duration,
@@ -41,7 +45,7 @@ pub(super) struct Plan {
 #[derive(Clone)]
 pub(super) enum Script {
     Line(String),
-    /// A part of this program, and what it is to do.
+    /// A built-in implementation: a subcommand of the agent's binary, and the operation to run.
     Ready(&'static str, &'static str),
 }
 
@@ -122,12 +126,12 @@ impl Plan {
     }
 }
 
-/// Whether the last ten failed, oldest first.
+/// The results of the last ten probes, oldest first. True means that the probe failed.
 #[derive(Default)]
 pub(super) struct Probes(VecDeque<bool>);
 
 impl Probes {
-    /// Why it has to go back, if it has.
+    /// Records a probe result. Returns the reason if the failures require a rollback.
     pub(super) fn note(&mut self, has_failed: bool) -> Option<String> {
         self.0.push_back(has_failed);
         self.0.drain(..self.0.len().saturating_sub(10));
@@ -143,7 +147,7 @@ impl Probes {
     }
 }
 
-/// Per cent by digest; none is 0.
+/// Traffic percentage by release digest. Releases with no traffic are omitted.
 #[derive(PartialEq, Eq)]
 pub(super) struct Weights(pub(super) BTreeMap<String, u32>);
 
@@ -157,7 +161,8 @@ impl Weights {
         )
     }
 
-    /// What `observe` printed: all of it, or its last line. An image stands for its digest.
+    /// Parses the output of `observe` as JSON, either as a whole or from its last line. Image
+    /// references are reduced to their digests.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "from 0 to 100")]
     pub(super) fn read(said: &str) -> Result<Self, String> {
         let read = |text: &str| serde_json::from_str::<BTreeMap<String, f64>>(text).ok();

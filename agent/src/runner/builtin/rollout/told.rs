@@ -1,14 +1,15 @@
-//! What a rollout's scripts are told, and people who have to run one.
+//! Builds the environment of a rollout's scripts, and the command for shifting traffic manually.
 
 use super::super::input;
 use super::Rollout;
 use super::plan::Script;
 use crate::native::deploy;
 
-/// NUMBER is the lease's epoch times this, plus the count of its shifts.
+/// The `NUMBER` variable is the lease epoch times this constant, plus the number of shifts in this
+/// attempt.
 const SHIFTS_MAX: u64 = 1_000;
 
-/// Longest command for people, bytes.
+/// Maximum length in bytes of the command shown for a manual traffic shift.
 const BY_HAND_BYTES_MAX: usize = 2 << 10;
 
 impl Rollout<'_, '_, '_> {
@@ -41,7 +42,7 @@ impl Rollout<'_, '_, '_> {
         all.into_iter().map(|(name, it)| (name.to_owned(), it)).chain(inputs).collect()
     }
 
-    /// The shift that failed, for a shell in a checkout.
+    /// Returns a shell command that repeats the failed shift manually from a checkout.
     pub(super) fn by_hand(&self) -> String {
         let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
         let command = match &self.plan.shift {

@@ -35,27 +35,28 @@ enum Conflict {
     List,
 }
 
-/// The job's places in its callers' matrices and in its own.
+/// Returns the job's positions in the matrices of its calling workflows and in its own matrix.
 pub(super) fn matrices(spec: &JobSpec) -> Vec<MatrixPosition> {
     let (index, jobs) = (strategy(spec, "job-index", 0), strategy(spec, "job-total", 1));
     if spec.matrices.is_empty() && jobs > 1 {
-        // The job was planned before specifications described matrices.
+        // Handle a job specification stored by an older coordinator, which has no matrix
+        // description.
         let axes = vec![MatrixAxis { name: "*".to_owned(), first: 0, jobs }];
         return vec![MatrixPosition { index, axes }];
     }
     spec.matrices.clone()
 }
 
-/// A number of the `strategy` context.
+/// Reads a numeric member of the `strategy` context.
 pub(super) fn strategy(spec: &JobSpec, name: &str, default: usize) -> usize {
     spec.contexts["strategy"][name].as_f64().map_or(default, |it| it as usize)
 }
 
-/// Records this shard, and explains why tests would be left out, if they would.
+/// Records this shard. Returns an explanation if the shards together would leave tests out.
 ///
 /// # Errors
 ///
-/// The coordinators are unreachable.
+/// Fails if the coordinators are unreachable.
 pub(super) async fn find_gap(
     pins: &Pins,
     matrices: &[MatrixPosition],

@@ -1,4 +1,5 @@
-//! What is known to go wrong where runners are scaled on Kubernetes, and an operator's bad days.
+//! Tests of pool scaling under known failure modes of Kubernetes autoscalers, and under operator
+//! mistakes.
 
 use super::check;
 
@@ -55,7 +56,7 @@ fn a_pool_whose_pods_are_refused_falls_back() {
 
 #[test]
 fn no_job_waits_for_pods_of_the_farm_before_a_restoration() {
-    // To the new farm they are of another revision, and their agents never come.
+    // To the restored farm, the old pods have another revision, and their agents never register.
     check(
         "0s   pool p
          0s   pod p-1 scheduled

@@ -1,3 +1,5 @@
+//! Expected values for the stored proposals and rows of runner bridges.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

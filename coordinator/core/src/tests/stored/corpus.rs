@@ -1,22 +1,23 @@
-//! Stored bytes: what was written once must be read for ever, as the same value.
+//! Checks that bytes that were once stored always decode to the same value.
 //!
-//! A corpus is a text of lines `AGE NAME HEX`, in the order in which they were added. Nothing in
-//! it is ever changed. Who adds a field to what is encoded begins a new age: the new field
-//! comes from [`Fill::since`], so that older lines want it missing, and the test says which
-//! lines of the new age to append.
+//! A corpus is a text file with lines of the form `AGE NAME HEX`. Lines are only ever appended.
+//! Adding a field to an encoded type starts a new age. Generate the new field with [`Fill::since`],
+//! so that older lines expect it to be absent. The failing test then prints the lines to append.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Write as _};
 
 use steading_model::codec::{Decode, DecodeError, Encode};
 
-/// Each value is made so often, with other flags: any two of seven differ once.
+/// The number of variations of each value, each with different flags. Three variations make any two
+/// of seven flags differ at least once.
 const SHAPES: u32 = 3;
 
-/// Numbers of variants that are looked for: those of one byte.
+/// The upper bound of the search for variant numbers, which covers all numbers that encode in one
+/// byte.
 const VARIANTS_MAX: u64 = 1 << 7;
 
-/// Fills a value with what appears nowhere else in it, so that no two fields can change places.
+/// Generates a distinct value for each field, so that swapping two fields is detected.
 pub(crate) struct Fill {
     shape: u32,
     age: u32,
@@ -41,13 +42,14 @@ impl Fill {
         [self.n() as u8; 32]
     }
 
-    /// For all of a record at once, which must have no more than seven.
+    /// Generates all boolean fields of a record at once. At most seven are supported.
     pub(crate) fn flags<const N: usize>(&self) -> [bool; N] {
         assert!(N < 1 << SHAPES, "more flags need more shapes");
         std::array::from_fn(|place| (place + 1) >> self.shape & 1 == 1)
     }
 
-    /// A field that came with this age.
+    /// Generates a field that was added at `age`. Older lines get the field's value for missing
+    /// data.
     pub(crate) fn since<T: Decode>(&mut self, age: u32, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.age >= age {
             return value(self);
@@ -56,7 +58,7 @@ impl Fill {
     }
 }
 
-/// The lines, and what was found wrong with them.
+/// The lines of a corpus, and the mismatches found so far.
 pub(crate) struct Corpus {
     lines: BTreeMap<String, Vec<(u32, Vec<u8>)>>,
     age: u32,
@@ -81,7 +83,8 @@ impl Corpus {
         Self { lines, age: last, seen, wrong, missing }
     }
 
-    /// What is stored under the name is this value, and the value is still written so.
+    /// Checks that the lines stored under `name` decode to this value, and that the value still
+    /// encodes to the newest line.
     pub(crate) fn check<T>(&mut self, name: &str, value: impl Fn(&mut Fill) -> T)
     where
         T: Encode + Decode + PartialEq + Debug,
@@ -110,7 +113,7 @@ impl Corpus {
         }
     }
 
-    /// The variants of an enum, each on its own, and none forgotten.
+    /// Checks each variant of an enum, and that `values` covers all variants.
     pub(crate) fn check_variants<T>(&mut self, name: &str, values: &[fn(&mut Fill) -> T])
     where
         T: Encode + Decode + PartialEq + Debug,
@@ -126,7 +129,7 @@ impl Corpus {
         assert_eq!(variants::<T>(), numbers, "every variant of {name} has its line");
     }
 
-    /// What is wrong, if anything is.
+    /// Returns an error that describes any mismatched, unused or missing lines.
     pub(crate) fn verdict(self) -> Result<(), String> {
         let gone: Vec<&String> = self.lines.keys().filter(|it| !self.seen.contains(*it)).collect();
         if !self.wrong.is_empty() {
@@ -142,7 +145,7 @@ impl Corpus {
     }
 }
 
-/// The numbers that this version knows.
+/// The variant numbers that this version can decode.
 fn variants<T: Decode>() -> BTreeSet<u64> {
     let is_known = |number: &u64| {
         let outcome = T::from_bytes(&number.to_bytes());

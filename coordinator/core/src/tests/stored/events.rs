@@ -1,3 +1,5 @@
+//! Expected values for the stored proposals and rows of forges, events, web sessions and webhooks.
+
 use std::sync::Arc;
 
 use steading_model::{Conclusion, Forge, ProjectId, Role};

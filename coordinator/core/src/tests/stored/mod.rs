@@ -1,4 +1,5 @@
-//! Bytes that earlier versions wrote: every kind of proposal, every row of every table.
+//! Checks that the bytes written by earlier versions still decode, for every kind of proposal and
+//! every table's rows.
 
 mod bridges;
 mod corpus;
@@ -86,7 +87,7 @@ fn every_table_has_its_stored_row() {
     assert!(known.iter().all(stored), "{known:?}");
 }
 
-/// Enums without fields, and small ones.
+/// Checks the enums that have no or few fields.
 fn names(corpus: &mut Corpus) {
     corpus.check_variants(
         "Conclusion",
@@ -134,7 +135,7 @@ fn names(corpus: &mut Corpus) {
     );
 }
 
-/// A row as it lies in images and snapshots: under its key.
+/// A row together with its key, as stored in images and snapshots.
 #[derive(Debug, PartialEq)]
 struct Stored<K, R> {
     key: K,

@@ -1,3 +1,5 @@
+//! Expected values for the stored proposals and rows of OIDC keys and issuers.
+
 use std::collections::BTreeMap;
 
 use super::corpus::{Corpus, Fill};

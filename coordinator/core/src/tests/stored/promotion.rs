@@ -1,3 +1,5 @@
+//! Expected values for the stored proposals and rows of environments, releases and rollouts.
+
 use std::sync::Arc;
 
 use steading_model::{ProjectId, Trust};

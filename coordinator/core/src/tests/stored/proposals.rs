@@ -1,3 +1,5 @@
+//! Expected values for the stored proposals of runs, agents, cluster membership and projects.
+
 use std::collections::BTreeMap;
 
 use steading_model::{

@@ -1,3 +1,5 @@
+//! Expected values for the stored rows of runs, agents, cluster membership and projects.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

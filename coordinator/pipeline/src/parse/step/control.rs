@@ -1,5 +1,4 @@
-//! Steps that do nothing themselves, but say when others run: `wait`, `wait-all`, `cancel` and
-//! `parallel`.
+//! Parses the steps that control background steps: `wait`, `wait-all`, `cancel` and `parallel`.
 
 use super::Home;
 use crate::expression::fold_case;
@@ -9,7 +8,7 @@ use crate::parse::parsed::ParsedStep;
 use crate::parse::reader::Reader;
 use crate::parse::yaml::Node;
 
-/// By the key that tells such a step, what it is called unless it says so itself. As on GitHub.
+/// The key that identifies each kind of control step, and its default display name on GitHub.
 const CONTROLS: [(&str, &str); 4] = [
     ("wait", "Wait"),
     ("wait-all", "Wait for all"),
@@ -17,12 +16,12 @@ const CONTROLS: [(&str, &str); 4] = [
     ("parallel", "Wait for parallel steps"),
 ];
 
-/// The key by which a step is one of these.
+/// If the step is a control step, returns its entry in `CONTROLS`.
 pub(super) fn key_of(node: &Node) -> Option<(&'static str, &'static str)> {
     CONTROLS.into_iter().find(|(key, _)| node.member(key).is_some())
 }
 
-/// Reads one, with those that it holds.
+/// Parses a control step, including the steps nested in a `parallel`.
 pub(super) fn read(
     reader: &mut Reader<'_>,
     node: &Node,
@@ -98,7 +97,7 @@ pub(super) fn read(
     steps.push(ParsedStep { beside, ..ParsedStep::new(spec, node.place) });
 }
 
-/// Warns where nothing is waited for.
+/// Warns if `id` does not refer to an earlier background step.
 fn check(reader: &mut Reader<'_>, node: &Node, id: &str, before: &[ParsedStep]) {
     let wanted = fold_case(id);
     if !before.iter().any(|step| step.spec.background && fold_case(&step.spec.id) == wanted) {
@@ -107,7 +106,8 @@ fn check(reader: &mut Reader<'_>, node: &Node, id: &str, before: &[ParsedStep]) 
     }
 }
 
-/// Says whom the end of each `parallel` waits for, once all have their ids.
+/// Fills in the step IDs that the end of each `parallel` block waits for. Call this after all steps
+/// have IDs.
 pub(super) fn name_groups(steps: &mut [ParsedStep]) {
     for at in 0..steps.len() {
         let beside = steps[at].beside;

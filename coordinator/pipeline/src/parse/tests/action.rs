@@ -1,4 +1,4 @@
-//! `action.yml`.
+//! Tests parsing and validation of `action.yml` for JavaScript, composite and Docker actions.
 
 use crate::Diagnostic;
 use crate::action::{Action, ActionInput, Runs, Stages, check_action, parse_action};

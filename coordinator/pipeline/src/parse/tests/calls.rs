@@ -1,4 +1,4 @@
-//! Jobs that call workflows, and what else a job may say since it first could.
+//! Tests parsing of reusable workflow calls, and of a job's permissions, environment and snapshot.
 
 use super::*;
 use crate::{CallSecrets, Called, calls, parse_with};
@@ -149,7 +149,7 @@ fn calls_are_bounded() {
     }
     assert!(chain(51).unwrap_err()[0].message.starts_with("too many called workflows: 51,"));
 
-    // A hundred calls of a hundred calls of a job that is called a hundred times.
+    // 101 calls to a workflow with 101 calls of its own exceed the limit of 10,000 jobs.
     let many = |on: &str, file: &str| {
         let jobs: String = (0..101).map(|n| format!("  a{n}: {{uses: ./{file}}}\n")).collect();
         format!("on: {on}\njobs:\n{jobs}")
@@ -233,7 +233,7 @@ fn rights_environments_and_snapshots_are_checked() {
     }
 }
 
-/// The errors, one a line.
+/// Parses the workflow and returns its errors, one per line.
 fn told(text: &str, called: &[(&str, &str)]) -> String {
     let called = called.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned()));
     match parse_with("ci.yml", text.as_bytes(), None, &called.collect()) {

@@ -1,4 +1,5 @@
-//! What GitHub has no key for, and what is only warned of.
+//! Tests `x-steading` settings, the overlay file, lint warnings, and robustness against damaged
+//! input.
 
 use super::*;
 

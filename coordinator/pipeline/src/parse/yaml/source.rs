@@ -1,21 +1,25 @@
-//! A file's text as the parser gets it, and what is put right in its answers.
+//! Preprocesses a file for the YAML library, and corrects the scalars and positions that the
+//! library returns.
 
 use std::borrow::Cow;
 
 use super::Place;
 
-/// Where the stand-ins begin: the last code points for private use.
+/// The first code point used as a placeholder for a control character. The placeholders are at the
+/// end of the private use area.
 const STAND_INS: u32 = 0x10_FF00;
 
 pub(super) struct Source<'t> {
-    /// YAML has no control characters, but scripts that colour their lines do: these are stand-ins here.
+    /// The text for the YAML library, with control characters replaced by placeholders. YAML
+    /// forbids control characters, but scripts use them for coloured output.
     pub(super) text: Cow<'t, str>,
     lines: Vec<&'t str>,
 }
 
 impl<'t> Source<'t> {
     pub(super) fn new(text: &'t str) -> Self {
-        // A last line of spaces is none: else it could not be told whether a block's last line has an end.
+        // Drop a final line that has only spaces. Otherwise it would be unclear whether a block
+        // scalar ends with a newline.
         let text = Some(text.trim_end_matches(' ')).filter(|it| it.ends_with('\n')).unwrap_or(text);
         let is_refused = |it: char| it.is_control() && !"\0\t\n\r\u{85}".contains(it);
         let stand_in =
@@ -27,7 +31,7 @@ impl<'t> Source<'t> {
         Self { text: text.chars().map(|it| stand_in(it).unwrap_or(it)).collect(), lines }
     }
 
-    /// Takes the stand-ins out of a scalar.
+    /// Turns the placeholders in a scalar back into control characters.
     pub(super) fn restore(&self, scalar: &mut Cow<'_, str>) {
         let meant = |it: char| u32::from(it).checked_sub(STAND_INS).and_then(char::from_u32);
         if matches!(self.text, Cow::Owned(_)) {
@@ -35,7 +39,7 @@ impl<'t> Source<'t> {
         }
     }
 
-    /// Where the text of a block begins whose `|` or `>` stands there.
+    /// Finds the start of a block scalar's text, given the position of its `|` or `>`.
     pub(super) fn below(&self, header: Place) -> Option<Place> {
         let mut lines = self.lines.iter().enumerate().skip(header.line as usize);
         lines.find_map(|(at, line)| Some(Place::at(at + 1, line.find(|it| it != ' ')? + 1)))
@@ -54,7 +58,7 @@ mod tests {
         );
     }
 
-    /// But for the control characters these are the values of PyYAML.
+    /// The expected values match PyYAML, except for the control characters.
     #[test]
     fn blocks_and_control_characters_are_read_as_they_are_written() {
         for (text, want, line) in [

@@ -1,4 +1,5 @@
-//! What one submission may ask for.
+//! Tests the limits on a plan's job count and size, the sharing of large values between specs, and
+//! what a spec contains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,7 +9,7 @@ use serde_json::json;
 use super::{Story, plan, specs};
 use crate::plan::{Plan, RunName, Submission};
 
-/// What GitHub sends at most, and is accepted.
+/// The largest event payload that is accepted from GitHub.
 const EVENT_BYTES: usize = 1 << 20;
 
 #[test]
@@ -26,7 +27,7 @@ fn a_run_of_more_jobs_than_may_be_is_refused_as_a_whole() {
     assert_eq!(planned(&legs(40), &Given::default()).unwrap().jobs.len(), 10_000);
     let refused = planned(&legs(41), &Given::default()).unwrap_err();
     assert_eq!(refused, "ci.yml: the run has more than 10000 jobs");
-    // Those of earlier plans count.
+    // Jobs from earlier plans count toward the limit.
     assert!(planned(&legs(1), &Given { jobs: 9_751, ..Given::default() }).is_err());
     assert!(planned(&legs(1), &Given { jobs: 9_750, ..Given::default() }).is_ok());
 }
@@ -165,7 +166,7 @@ fn a_plan_that_asks_which_run_it_is_waits_for_the_answer() {
         assert_eq!(planned(&text, &Given::default()).unwrap().asks_for_run, asks, "{name}");
         let plan = planned(&text, &Given { run: Some(run), ..Given::default() }).unwrap();
         assert_eq!((plan.asks_for_run, plan.jobs[0].name.as_str()), (false, told));
-        // Equal jobs of two runs have one spec.
+        // The spec omits the run ID, so that identical jobs of different runs share one spec.
         assert_eq!(specs(&plan).next().unwrap().contexts["github"].get("run_id"), None);
     }
 }
@@ -192,7 +193,7 @@ fn a_job_gets_the_secrets_that_it_names() {
     }
 }
 
-/// What a submission has besides its pipeline.
+/// Submission fields that a test overrides.
 #[derive(Default)]
 struct Given {
     github: Option<serde_json::Value>,

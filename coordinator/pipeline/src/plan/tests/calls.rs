@@ -1,4 +1,4 @@
-//! Jobs that call pipelines, and where jobs may deploy to.
+//! Tests the planning of reusable workflow calls, environments and containers.
 
 use proptest::prelude::*;
 
@@ -111,7 +111,7 @@ fn a_called_job_has_what_its_caller_gives() {
     run.happens("deploy/build success");
     let plan = run.plan();
     let spec = specs(&plan).next().unwrap();
-    // No more than the caller has, whatever it asks for.
+    // A called job gets no more access than its caller, regardless of what it requests.
     assert_eq!(spec.cache_mode, Some(CacheMode::Read));
     assert_eq!(spec.permissions.as_ref().map(BTreeMap::len), Some(2));
 }
@@ -153,7 +153,7 @@ jobs:
     assert_eq!(keys(&each.plan()), "d:1/one d:1/two");
     each.happens("d:1/one failure");
     each.happens("d:1/two success");
-    // The third has no point any more.
+    // `fail-fast` prevents the third leg from starting.
     assert_eq!(describe(&each.plan()), "skip last; complete");
 }
 
@@ -359,7 +359,7 @@ jobs:
     assert_eq!(environments[0].as_ref().unwrap().name, "test");
     assert_eq!(environments[1], None);
 
-    // What an expression gives is never an expression itself.
+    // The result of an expression is never evaluated again.
     let given = "{\\\"name\\\":\\\"test\\\",\\\"url\\\":\\\"${{ secrets.a }}\\\"}";
     let text = format!(
         "on: push\njobs:\n  a:\n    runs-on: x\n    steps: []\n    environment: \"${{{{ fromJSON('{given}') }}}}\"\n"
@@ -445,7 +445,8 @@ jobs:
 }
 
 proptest! {
-    /// Whatever is left of two files that call each other: it is refused, or planned to its end.
+    /// After random edits, a caller and its called workflow are either rejected or planned to
+    /// completion.
     #[test]
     fn no_damaged_pipeline_makes_the_planner_panic_or_wait(
         cuts in prop::collection::vec(
@@ -475,7 +476,7 @@ proptest! {
     }
 }
 
-/// The keys of what is planned.
+/// Lists the keys of the planned jobs.
 fn keys(plan: &Plan) -> String {
     let keys: Vec<&str> = plan.jobs.iter().map(|job| job.key.as_str()).collect();
     format!("{}{}", keys.join(" "), if plan.complete { "; complete" } else { "" })

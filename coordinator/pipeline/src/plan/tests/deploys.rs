@@ -1,4 +1,5 @@
-//! What comes behind a job with an environment that was cancelled in a run which goes on.
+//! Tests what runs after a deployment is cancelled while its run continues, and which jobs count as
+//! deployments.
 
 use steading_model::FailureClass::Timeout;
 

@@ -1,4 +1,4 @@
-//! Which legs a matrix has.
+//! Tests matrix expansion: `include`, `exclude`, leg names and computed matrices.
 
 use serde_json::json;
 
@@ -8,7 +8,7 @@ use crate::plan::{PlannedJob, Verdict};
 #[test]
 fn filters_of_a_matrix_compare_as_the_expression_does() {
     for (matrix, legs) in [
-        // A text for a number, and another case.
+        // A string matches a number, and case is ignored.
         (
             "{node: [14, 16], os: [Ubuntu, Alpine], exclude: [{node: '14', os: alpine}]}",
             &["14, Ubuntu", "16, Ubuntu", "16, Alpine"][..],

@@ -1,4 +1,4 @@
-//! Directories that are put back from a copy.
+//! Tests replicas whose directory was restored from a copy.
 
 use super::*;
 use crate::replica::{ReplicaError, StartError};
@@ -22,7 +22,7 @@ async fn a_copy_goes_on_if_nothing_is_missing_and_else_never_again() {
     let copy = root.path().join("copy");
     put_back(&dir(2), &copy);
     put_back(&copy, &dir(2));
-    // Of the others only one is there, and cannot tell what the third has.
+    // Only one peer is running, so the copy cannot be confirmed as complete yet.
     group.start_with(2, listening(&dir(2)));
     group.start_with(3, listening(&dir(3)));
     let mut standing = group.replica(3).standing();
@@ -37,13 +37,13 @@ async fn a_copy_goes_on_if_nothing_is_missing_and_else_never_again() {
     group.start_with(2, listening(&dir(2)));
     let ended = group.ended(2).await;
     assert!(matches!(&ended, ReplicaError::Forgot { .. }), "{ended}");
-    // Its last words, or those of who heard them.
+    // The stop notice arrives from replica 2 itself, or is relayed by another peer.
     let mut standing = group.replica(3).standing();
     standing.wait_for(|now| now.stopped == Some(2)).await.unwrap();
     let refused = Replica::start(listening(&dir(2))).unwrap_err();
     assert!(matches!(refused, StartError::Condemned { .. }), "{refused}");
 
-    // The founder's image is of the time when it was alone: it asks the others all the same.
+    // The first replica's image dates from when it was alone, but it still queries its peers.
     group.stop(1).await;
     std::fs::remove_file(dir(1).join("recall.json")).unwrap();
     group.start_with(1, listening(&dir(1)));
@@ -68,7 +68,7 @@ async fn one_that_has_what_the_group_lost_stops_and_says_so() {
     group.knows(2, "lost").await;
     group.stop_all().await;
 
-    // These trust their disks, as those of an older version do.
+    // These two replicas skip the startup check, as an older version would.
     put_back(&copy, &dir(2));
     group.start(2, &dir(2), None);
     group.start(3, &dir(3), None);
@@ -85,7 +85,7 @@ async fn one_that_has_what_the_group_lost_stops_and_says_so() {
 }
 
 impl Group {
-    /// Why a replica stopped by itself.
+    /// Waits until a replica stops by itself, and returns its error.
     async fn ended(&mut self, id: u64) -> ReplicaError {
         let thread = self.threads.remove(&id).unwrap();
         let ended = tokio::task::spawn_blocking(|| thread.join()).await.unwrap();
@@ -94,12 +94,13 @@ impl Group {
     }
 }
 
-/// Of a replica that hears the others before it speaks.
+/// Returns options with the startup check enabled.
 fn listening(dir: &Path) -> super::super::Options {
     super::super::Options { recalls: true, ..options_of(dir, None) }
 }
 
-/// Copies a directory over another, file by file. By no program: until that has begun, it holds the locks of all other stories.
+/// Replaces `to` with a file-by-file copy of `from`. This avoids spawning `cp`, because a forked
+/// child would hold the other tests' file locks until it executes.
 fn put_back(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
     std::fs::create_dir_all(to).unwrap();

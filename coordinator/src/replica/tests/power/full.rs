@@ -1,15 +1,15 @@
-//! Groups on disks that are nearly full.
+//! Tests that a cluster still elects a leader when every disk is nearly full.
 
 use raft::eraftpb::ConfChangeType;
 
 use super::{Story, changes};
 use crate::replica::Bar;
 
-/// What is patience enough, and an election or two.
+/// Long enough for the disk bar's wait and one or two elections.
 const TICKS_MAX: u32 = 120;
 
-/// All lost their leader in the same tick, and all are as patient: nobody must wait for the
-/// others for ever, nor stand whenever they do.
+/// All members lose their leader in the same tick and wait equally long. They must neither wait
+/// forever nor keep campaigning simultaneously.
 #[test]
 fn somebody_leads_also_where_all_disks_are_full() {
     for seed in 1..=20 {
@@ -37,7 +37,7 @@ fn somebody_leads_also_where_all_disks_are_full() {
 }
 
 impl Story {
-    /// Time passes for all, and what all say arrives in that order.
+    /// Advances all members by one tick, and delivers all messages in order.
     fn in_step(&mut self) {
         self.tick();
         while !self.network.is_empty() {

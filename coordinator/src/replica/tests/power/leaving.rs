@@ -1,12 +1,12 @@
-//! Leaders that are taken out of their group.
+//! Tests leaders that are removed or lost during a membership change.
 
 use raft::eraftpb::ConfChangeType;
 
 use super::{Story, changes};
 use crate::replica::membership::Membership;
 
-/// Whoever is elected in the middle of a change may be none of the voters behind it, and has
-/// in its log what ends it. Raft itself would go on to lead a group that it is not in.
+/// A leader elected during a joint configuration may not be a voter in the new configuration, and
+/// may commit its own removal. The Raft library alone would let it keep leading.
 #[test]
 fn a_leader_that_is_out_of_the_group_steps_down() {
     let mut story = Story::begin(1);
@@ -52,7 +52,7 @@ fn the_founder_may_be_lost_in_the_moment_when_it_tells_that_the_change_is_over()
 }
 
 impl Story {
-    /// Lets time pass, and everything arrive, until this holds.
+    /// Advances time and delivers all messages until `holds` is true.
     pub(super) fn until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
         for _ in 0..3000 {
             if holds(self) {

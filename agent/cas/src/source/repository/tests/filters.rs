@@ -1,4 +1,4 @@
-//! Files that a filter of the person's has written.
+//! Tests checkouts of files that one of the user's Git filters has changed.
 
 use super::*;
 
